@@ -28,7 +28,7 @@ warm: ## compile everything once, so that the next target starts at once
 quick: ## after every edit: run the lints and the fast tests of the changed crates (BASE=HEAD)
 	@bash scripts/quick.sh
 
-test: ## before every landing: run the Rust and Python tests that need no server
+test: ## before every landing: run the Rust, Python and Go tests that need no server
 	@bash scripts/test.sh
 
 gate: ## run everything that decides whether a change lands

@@ -19,7 +19,9 @@ const PROTOS: [&str; 8] = [
 ];
 
 /// The long fields of an event, which share the buffer of the received bytes.
-const SHARED_FIELDS: [&str; 3] = [
+const SHARED_FIELDS: [&str; 5] = [
+    ".cybermesh.control.v1.Leaf.event",
+    ".cybermesh.event.v1.Bundle.events",
     ".cybermesh.event.v1.SignedEvent.event",
     ".cybermesh.event.v1.Event.payload",
     ".cybermesh.event.v1.Signature.sig",

@@ -52,7 +52,7 @@ def libraries(program: str) -> list[dict]:
 
 
 def certificates() -> dict:
-    # A script of the package generates the bundle, so dpkg knows the script and not the bundle.
+    # A script of the package generates this file, so dpkg knows only the script.
     package = package_of("/usr/sbin/update-ca-certificates")
     if not package:
         return {"type": "file", "name": "ca-certificates.crt"}

@@ -1,11 +1,11 @@
-"""Measures latency, blocks, syncs, CPU time and the highest rate of four replicas on this machine.
+"""Measures latency, CPU time and the highest rates of four replicas on this machine.
 
-    python speed.py [--runs 5] [--seconds 10] [--stored 1000000] PROGRAM [PROGRAM ...]
+    python speed.py [--runs 1] [--seconds 60] [--stored 1000000] PROGRAM [PROGRAM ...]
 
-Each run starts a new cluster without Kafka, and stores the subjects with `cybermesh bench`. The measured events then
-follow Zipf's law over these subjects, while the nodes prune. All events have Ed25519 signatures. The runs of several
-programs alternate, so that a change in the machine's load affects all programs alike. The table shows medians.
-`make speed` runs this script, with tests/support on PYTHONPATH.
+Each run starts a new cluster without Kafka for each program, and stores the subjects with `cybermesh bench`. The measured
+events have hybrid signatures, and follow Zipf's law over these subjects, while the nodes prune. The programs take their
+rounds in turn, so that a change in the machine's load affects all alike. A program whose `bench` lacks `--bundle` or
+`--subjects` runs without that option. The table shows medians. `make speed` runs this script, with tests/support on PYTHONPATH.
 """
 
 import argparse
@@ -13,21 +13,24 @@ import json
 import subprocess
 import sys
 from collections import defaultdict
+from contextlib import ExitStack
+from functools import cache
+from itertools import zip_longest
 from statistics import median
 
 from clusters import Cluster, dev
-from support import open_url
+from support import open_url, run
 
-RATES = (100, 1000)
-# The search for the highest rate starts here, because the lower rates have rounds of their own.
-SEARCH_FROM = 2000
+BUNDLE = 64
+# The searches for the highest rate start at these rates, and end once they know the rate to 5 %.
+SINGLE_FROM, BUNDLED_FROM, PRECISION = 2000, 8000, 0.05
 SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", "payload", "state")]
 HEIGHT = "cybermesh_engine_certified_height"
 OLDEST = 'cybermesh_storage_oldest_height{window="blocks"}'
 # Scores belong to a tenant, so only the two detectors of one tenant send events.
 PRODUCERS = ("edge-1", "edge-2")
-# The subjects are stored in rounds of at most 30 s, at a rate that two cores sustain.
-FILL_RATE, FILL_SECONDS = 2000, 30
+# The subjects are stored in rounds of at most 30 s, with Ed25519 alone, at a rate that two cores sustain.
+FILL_SECONDS = 30
 # A node keeps at least 2,048 heights, so after a short fill it needs some more rounds of 10 s before it prunes.
 PRUNE_ROUNDS_MAX = 60
 
@@ -45,73 +48,122 @@ def counters(cluster: Cluster) -> tuple[float, float]:
     return float(metrics[HEIGHT]), sum(float(metrics[name]) for name in SYNCS)
 
 
-def bench(cluster: Cluster, *arguments) -> dict:
-    """Returns the answer of `cybermesh bench`, also if the cluster did not keep up."""
-    command = [cluster.program, "bench", "--output", "json", "--signatures", "ed25519", *map(str, arguments)]
+@cache
+def knows(program: str, option: str) -> bool:
+    return option in run([program, "bench", "--help"])
+
+
+def bench(cluster: Cluster, rate: int, seconds: int, subjects: str, bundle: int | None, signatures="hybrid") -> dict:
+    """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which."""
+    command = [cluster.program, "bench", "--output", "json", "--signatures", signatures, "--rate", rate, "--seconds", seconds]
+    for option, value in (("--subjects", subjects), ("--bundle", bundle)):
+        if value and knows(cluster.program, option):
+            command += [option, value]
     command += ["--keys", *(cluster.home / f"producers/{name}.key" for name in PRODUCERS)]
-    done = subprocess.run(command, env={"CYBERMESH_HOME": str(cluster.home)}, capture_output=True, text=True, check=False)
+    variables = {"CYBERMESH_HOME": str(cluster.home)}
+    done = subprocess.run(list(map(str, command)), env=variables, capture_output=True, text=True, check=False)
     if '"rounds"' not in done.stdout:
         sys.exit(f"{cluster.program} bench failed: {done.stdout}{done.stderr}")
-    return json.loads(done.stdout)
+    (row,) = json.loads(done.stdout)["rounds"]
+    shown = (f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "us_per_event_and_node"))
+    print(f"{cluster.program}: {rate}/s, {subjects}, bundle {bundle}:", ", ".join(shown), flush=True)
+    return row | {"kept": done.returncode == 0}
+
+
+def first_rate(cluster: Cluster, bundle: int) -> int:
+    return BUNDLED_FROM if bundle > 1 and knows(cluster.program, "--bundle") else SINGLE_FROM
 
 
 def fill(cluster: Cluster, stored: int):
     """Stores at least `stored` subjects, and goes on until the first node has begun to prune."""
+    rate = first_rate(cluster, BUNDLE)
     while stored > 0:
-        seconds = min(FILL_SECONDS, -(-stored // FILL_RATE))
-        (result,) = bench(cluster, "--subjects", "new", "--rate", FILL_RATE, "--seconds", seconds)["rounds"]
+        result = bench(cluster, rate, min(FILL_SECONDS, -(-stored // rate)), "new", BUNDLE, "ed25519")
         if result["applied"] == "0":
             sys.exit(f"{cluster.program} applied no event: {result}")
         stored -= int(result["applied"])
     for _ in range(PRUNE_ROUNDS_MAX):
         if float(read_metrics(cluster)[OLDEST]) > 0:
             return
-        bench(cluster, "--subjects", "zipf:1", "--rate", 100, "--seconds", 10)
+        bench(cluster, 100, 10, "zipf:1", 1, "ed25519")
     sys.exit(f"{cluster.program} does not prune")
 
 
-def measure(program: str, seconds: int, stored: int) -> dict[str, float]:
-    """Returns the figures of one run, by their row in the table."""
-    figures = {}
-    load = "--subjects", f"zipf:{stored}", "--seconds", seconds
-    with dev(program, "--bus", "none", "--signatures", "ed25519", CYBERMESH_STORAGE__KEEP_BLOCKS="10s") as cluster:
-        fill(cluster, stored)
-        for rate in RATES:
-            before = counters(cluster)
-            (result,) = bench(cluster, "--rate", rate, *load)["rounds"]
-            blocks, syncs = (new - old for new, old in zip(counters(cluster), before))
-            at = f"at {rate:,} events/s"
-            figures[f"p50 to the certified decision {at}, ms"] = float(result["certified_p50_ms"])
-            figures[f"p99 to the certified decision {at}, ms"] = float(result["certified_p99"])
-            figures[f"blocks/s {at}"] = blocks / seconds
-            figures[f"syncs per block and replica {at}"] = syncs / blocks
-            figures[f"CPU per event and replica {at}, µs"] = float(result["us_per_event_and_node"])
-        search = bench(cluster, "--highest", "--rate", SEARCH_FROM, *load)
-        kept = [one for one in search["rounds"] if one["of_ceiling"].endswith("%")]
-        best = max(kept, key=lambda one: int(one["events_per_s"]), default=defaultdict(int))
-        figures["highest rate kept, events/s"] = int(best["events_per_s"])
-        figures["CPU per event and replica at that rate, µs"] = float(best["us_per_event_and_node"])
+def steady(cluster: Cluster, figures: dict, at: str, rate: int, seconds: int, subjects: str, bundle: int | None):
+    """Adds the figures of one round at a fixed rate."""
+    before = counters(cluster)
+    result = bench(cluster, rate, seconds, subjects, bundle)
+    blocks, syncs = (new - old for new, old in zip(counters(cluster), before))
+    figures[f"p50 to the certified decision {at}, ms"] = float(result["certified_p50_ms"])
+    figures[f"p99 to the certified decision {at}, ms"] = float(result["certified_p99"])
+    figures[f"blocks/s {at}"] = blocks / seconds
+    figures[f"syncs per block and replica {at}"] = syncs / blocks
+    figures[f"CPU per event and replica {at}, µs"] = float(result["us_per_event_and_node"])
+    yield
+
+
+def highest(cluster: Cluster, figures: dict, name: str, seconds: int, subjects: str, bundle: int):
+    """Adds the highest rate with a p99 below 1 s. The search raises the rate by half until a round fails, and then bisects."""
+    kept, failed, cpu, rate = 0, None, 0.0, first_rate(cluster, bundle)
+    while failed is None or failed - kept > max(failed * PRECISION, 50):
+        result = bench(cluster, rate, seconds, subjects, bundle)
+        if result["kept"]:
+            kept, cpu = rate, float(result["us_per_event_and_node"])
+        else:
+            failed = rate
+        rate = rate * 3 // 2 if failed is None else (kept + failed) // 2
+        yield
+    figures[f"highest rate {name}, events/s"] = kept
+    figures[f"CPU per event and replica at the highest rate {name}, µs"] = cpu
+
+
+def measurements(cluster: Cluster, figures: dict, seconds: int, stored: int) -> list:
+    """Returns generators that yield after each round. New subjects come last, because they enlarge the state."""
+    zipf = f"zipf:{stored}"
+    return [
+        steady(cluster, figures, "at 100 single events/s", 100, seconds, zipf, 1),
+        steady(cluster, figures, "at 1,000 events/s, bundled as they come", 1000, seconds, zipf, None),
+        highest(cluster, figures, "of single events", seconds, zipf, 1),
+        highest(cluster, figures, f"in bundles of {BUNDLE}", seconds, zipf, BUNDLE),
+        highest(cluster, figures, f"in bundles of {BUNDLE} with only new subjects", seconds, "new", BUNDLE),
+    ]
+
+
+def measure(programs: list[str], seconds: int, stored: int) -> list[dict[str, float]]:
+    """Returns the figures of one run for each program, by their row in the table."""
+    figures = [{} for _ in programs]
+    with ExitStack() as stack:
+        plans = []
+        for program, own in zip(programs, figures):
+            # The chain then accepts the cheap events of the fill. It still verifies both signatures of a hybrid bundle.
+            options = "--bus", "none", "--signatures", "ed25519"
+            cluster = stack.enter_context(dev(program, *options, CYBERMESH_STORAGE__KEEP_BLOCKS="10s"))
+            if knows(cluster.program, "--subjects"):
+                fill(cluster, stored)
+            plans.append(measurements(cluster, own, seconds, stored))
+        for same_measurement in zip(*plans):
+            list(zip_longest(*same_measurement))
     return figures
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("programs", nargs="+", metavar="PROGRAM")
-    parser.add_argument("--runs", type=int, default=5)
-    parser.add_argument("--seconds", type=int, default=10, help="the length of each round")
+    parser.add_argument("--runs", type=int, default=1)
+    parser.add_argument("--seconds", type=int, default=60, help="the length of each round")
     parser.add_argument("--stored", type=int, default=1_000_000, help="the number of subjects in the state")
     options = parser.parse_args()
     table = defaultdict(lambda: defaultdict(list))
-    for run in range(1, options.runs + 1):
-        for column, program in enumerate(options.programs):
-            figures = measure(program, options.seconds, options.stored)
-            print(f"run {run} of {options.runs}, {program}:", *(f"{one:.1f}" for one in figures.values()), flush=True)
+    for _ in range(options.runs):
+        for column, figures in enumerate(measure(options.programs, options.seconds, options.stored)):
             for row, figure in figures.items():
                 table[row][column].append(figure)
-    print(f"\n| median of {options.runs} runs |", *(f"{program} |" for program in options.programs))
-    print("|---|" + "---:|" * len(options.programs))
+    print(f"\n| median of {options.runs} runs |", *(f"{program} |" for program in options.programs), "last ÷ first |")
+    print("|---|" + "---:|" * (len(options.programs) + 1))
     for row, columns in table.items():
-        print(f"| {row} |", *(f"{median(figures):,.1f} |" for figures in columns.values()))
+        medians = [median(figures) for figures in columns.values()]
+        ratio = f"{medians[-1] / medians[0]:.2f}" if medians[0] else "–"
+        print(f"| {row} |", *(f"{figure:,.1f} |" for figure in medians), f"{ratio} |")
 
 
 if __name__ == "__main__":

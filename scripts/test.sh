@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make test` runs the Rust tests, the simulator and the Python tests, and compares the two implementations.
+# `make test` runs the Rust tests, the simulator, and the Python and Go tests, and compares the implementations.
 . "$(dirname "$0")/steps.sh"
 . "$(dirname "$0")/effects.sh"
 announce debug/cybermesh-sim 30
@@ -22,6 +22,12 @@ step mutants "$PY" tests/conformance/run_mutants.py
 step kit-kafka "$PY" tests/kit/kafka_test.py
 step kit-cluster "$PY" tests/kit/cluster_test.py "$BINARIES"
 step kit-readme "$PY" tests/kit/readme_test.py "$BINARIES"
+if go version >/dev/null 2>&1; then
+    # Go's cache of results does not notice a change of the vectors, which are outside the module.
+    step kit-go go test -C deploy/kits/go -count=1 -vet=all ./...
+else
+    not_run kit-go 'needs Go'
+fi
 step effects compare_effects
 # `make conditions` compares 100,000.
 step conditions "$PY" tests/oracle/conditions_test.py "$BINARIES" 2000

@@ -22,7 +22,7 @@ jobs:
       image: debian:13
       options: --privileged --init
     steps:
-      # The setup installs everything else. Without Go and Chromium, two scenarios would not run.
+      # The setup installs everything else. Without Go and Chromium, some scenarios would not run.
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make golang-go chromium
       - uses: actions/checkout@v4
         with:

@@ -15,6 +15,7 @@ pub use cybermesh_proto::network::Peer;
 use cybermesh_proto::wire::{Fixed, Verified};
 use cybermesh_proto::{BlockId, Epoch, Height, TimeUs, ValidatorIndex, View};
 
+use crate::pace::Load;
 use crate::record::Generation;
 use crate::rotation::Quarantine;
 
@@ -184,6 +185,8 @@ pub enum Input {
     PayloadAvailable(bool),
     /// Whether items that were submitted to this node still wait for their outcome.
     Unsettled(bool),
+    /// The load of this node, about once per [`Load::INTERVAL`].
+    Load(Load),
     /// The batches chosen for the proposal of this view.
     Built(Epoch, View, Vec<BatchRef>),
     /// The block of [`crate::Effect::Execute`] has this result, and its execution took this long.

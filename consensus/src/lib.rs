@@ -75,8 +75,9 @@
 //! - **R12 leaders:** the leader is a function of the chain being extended. The rotation leaves out
 //!   validators that are in [`Quarantine`] or missed their turns.
 //! - **R13 idling:** a long view timer always runs, and a short timer runs only while work is pending. A leader
-//!   with payload proposes one *pace* after the parent's timestamp: four times its newest execution time, within
-//!   20 to 100 ms. A leader without payload proposes an empty block after a pause. The leader skips the pause if
+//!   with payload proposes one *pace* after the parent's timestamp. The pace grows from 20 to 100 ms as the
+//!   node's cores fill, or as its executions take longer (`pace.rs`).
+//!   A leader without payload proposes an empty block after a pause. The leader skips the pause if
 //!   a *due time*, a deadline that the executor reported, has passed. The leader also skips the pause if a block
 //!   with payload is undecided, and that block's view or a later one has a TC. The pause is long
 //!   only when all submitted items are decided and certified. Until then, the short timer also
@@ -228,6 +229,7 @@ mod core;
 mod effect;
 mod input;
 mod invariants;
+mod pace;
 mod pacemaker;
 pub mod record;
 pub mod retention;
@@ -240,5 +242,6 @@ pub use config::{Config, Growth};
 pub use core::{CollectionSizes, Core, GossipLimiter, Start, StoredRecord};
 pub use effect::{Alarm, Build, Effect, Halt, Misbehaviour, Outbound, Recipient, ToSign};
 pub use input::{Execution, Failure, Input, Message, Peer, SignedStatement, Timer};
+pub use pace::Load;
 pub use record::{Generation, RecordState, SafetyRecord};
 pub use rotation::Quarantine;

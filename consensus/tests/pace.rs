@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cybermesh_consensus::{Config, Effect, Input, Start, Timer};
+use cybermesh_consensus::{Config, Effect, Input, Load, Start, Timer};
 use cybermesh_proto::consensus::Header;
 use cybermesh_proto::{Epoch, View};
 
@@ -56,6 +56,56 @@ fn r13_pace_is_four_executions_within_20_and_100_ms() {
 #[test]
 fn r13_pace_counts_from_the_parent_so_an_idle_cluster_does_not_wait() {
     assert_eq!([wait_ms(1, 5), wait_ms(1, 20), wait_ms(50, 100)], [Some(15), None, None]);
+}
+
+/// Passes a load to a replica, and returns its pace in µs.
+fn pace_us(replica: &mut Replica, busy_percent: u32, events_per_s: u32) -> u32 {
+    replica.input(Input::Load(Load { busy_percent, events_per_s }));
+    replica.core.pace().as_micros().try_into().unwrap()
+}
+
+/// Returns the pace in ms after a long time under one load.
+fn settled_ms(replica: &mut Replica, busy_percent: u32, events_per_s: u32) -> u32 {
+    (0..30).map(|_| pace_us(replica, busy_percent, events_per_s)).fold(0, |_, newest| newest / 1000)
+}
+
+#[test]
+fn r13_pace_grows_to_100_ms_as_the_cores_fill_and_returns_when_they_are_idle() {
+    let (_, mut replica, _) = leader_above_payload();
+    let paces = [0, 65, 80, 95, u32::MAX, 30].map(|busy| settled_ms(&mut replica, busy, 10_000));
+    assert_eq!(paces, [20, 20, 33, 100, 100, 20]);
+}
+
+#[test]
+fn r13_leader_with_full_cores_waits_100_ms_although_its_execution_is_fast() {
+    let (forge, mut replica, third) = leader_above_payload();
+    replica.finish(forge.first_execution(&third), Duration::from_millis(1));
+    settled_ms(&mut replica, 100, 10_000);
+    replica.input(Input::PayloadAvailable(true));
+    assert_eq!(scheduled(&replica, Timer::Pace(Epoch::ZERO, VIEW)), [100]);
+}
+
+#[test]
+fn r13_work_that_decides_few_events_cannot_slow_the_chain() {
+    let (_, mut replica, _) = leader_above_payload();
+    let paces = [0, 600, 1500, 3000].map(|events_per_s| settled_ms(&mut replica, 100, events_per_s));
+    assert_eq!(paces, [20, 20, 50, 100]);
+}
+
+#[test]
+fn r13_pace_settles_without_overshoot_although_blocks_cause_much_of_the_load() {
+    for (blocks_percent, events_percent) in [(50, 40), (50, 70), (100, 20), (100, 60)] {
+        let (_, mut replica, _) = leader_above_payload();
+        let mut paces = vec![20_000];
+        for round in 0..40 {
+            let busy = events_percent + blocks_percent * 20_000 / paces[round];
+            paces.push(pace_us(&mut replica, busy.min(100), 10_000));
+        }
+        // The load is measured in whole percent, so the pace may still move a little.
+        let last = paces[40];
+        assert!(last > 25_000 && paces.iter().all(|pace| *pace < last + last / 20), "{paces:?}");
+        assert!(paces[16..].iter().all(|pace| *pace > last - last / 20), "{paces:?}");
+    }
 }
 
 #[test]

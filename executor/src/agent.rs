@@ -7,7 +7,7 @@ use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
 use cybermesh_proto::genesis::{Reach, Role};
-use cybermesh_proto::keys::{Algorithm, KeyBundle, SignatureCheck};
+use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, AgentEvent, Enforcement, Enrolment};
 use cybermesh_proto::scope::{Scope, binds, prefixes, tenant_of};
@@ -102,8 +102,8 @@ fn check_enrolment(
         return Ok(Err(Code::TicketScope));
     }
     let holder = state.get::<AgentRow>(&keys::agent(path.as_str()))?.map(|agent| agent.peer.kid);
-    let candidate = candidate(&path, "agent", AGENT_ENFORCED, enrolment.bundle.clone())?;
-    let code = if holder == Some(enrolment.bundle.kid()) {
+    let candidate = candidate(&path, "agent", AGENT_ENFORCED, enrolment.key_list.clone())?;
+    let code = if holder == Some(enrolment.key_list.kid()) {
         Code::AgentRepeated
     } else if ticket.withdrawn {
         Code::TicketWithdrawn
@@ -113,7 +113,7 @@ fn check_enrolment(
         Code::TicketUsedUp
     } else if is_taken(state, path.as_str())? {
         Code::AgentNameTaken
-    } else if registry::any_in_use(state, &registry::parts_of(&enrolment.bundle))?
+    } else if registry::any_in_use(state, &registry::parts_of(&enrolment.key_list))?
         || !registry::is_valid(&candidate, signatures)
         || enrolment.verify(moment.chain, ticket.kid, path.as_str(), signatures).is_err()
     {
@@ -172,16 +172,16 @@ fn candidate(
     scope: &Scope,
     subject: &str,
     event_type: &str,
-    bundle: KeyBundle,
+    key_list: KeyList,
 ) -> Result<Candidate, ViewError> {
     let bound = || ViewError::Bound("a name in the registry");
     Ok(Candidate {
         role: Role::Agent,
         tenant: Text::new(tenant_of(scope.as_str())).ok_or_else(bound)?,
         subject: Text::new(subject).ok_or_else(bound)?,
-        bundle,
+        key_list,
         types: List::from([Text::new(event_type).ok_or_else(bound)?]),
-        demand: Demand::WholeBundle,
+        demand: Demand::AllKeys,
         standing_bp: 0,
         reach: Reach::default(),
         groups: List::default(),
@@ -194,11 +194,11 @@ fn enrol(
     path: Scope,
     enrolment: Enrolment,
 ) -> Result<(), ViewError> {
-    let Enrolment { bundle, attributes, .. } = enrolment;
-    let public_key = bundle.key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
+    let Enrolment { key_list, attributes, .. } = enrolment;
+    let public_key = key_list.key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
     let public_key = Fixed(public_key.ok_or(ViewError::Bound("an Ed25519 key"))?);
-    let peer = Peer { path, kid: bundle.kid(), public_key, attributes };
-    registry::put(&mut ctx.state, ctx.height, candidate(&peer.path, "agent", AGENT_ENFORCED, bundle)?)?;
+    let peer = Peer { path, kid: key_list.kid(), public_key, attributes };
+    registry::put(&mut ctx.state, ctx.height, candidate(&peer.path, "agent", AGENT_ENFORCED, key_list)?)?;
     ctx.state.put(keys::peer(&ticket.kid, peer.path.as_str()), peer.clone())?;
     let agent = AgentRow {
         peer,
@@ -239,16 +239,16 @@ fn acknowledge(
 
 /// Registers the key of a new ticket. The tenant must exist, so that a misspelt scope enrols no fleet.
 pub(crate) fn issue_ticket(ctx: &mut BlockContext<'_>, ticket: &pb::IssueTicket) -> ActionResult {
-    let (Some(scope), Ok(bundle)) =
-        (Scope::new(&ticket.scope), decode_canonical::<KeyBundle>(&ticket.bundle))
+    let (Some(scope), Ok(key_list)) =
+        (Scope::new(&ticket.scope), decode_canonical::<KeyList>(&ticket.key_list))
     else {
         return Ok(Some(Code::GovernanceKeyUnsound));
     };
     if !registry::has_tenant(&mut ctx.state, tenant_of(scope.as_str()))? {
         return Ok(Some(Code::RuleTenant));
     }
-    let kid = bundle.kid();
-    if let Some(code) = registry::register(ctx, candidate(&scope, "ticket", AGENT_ENROL, bundle)?)? {
+    let kid = key_list.kid();
+    if let Some(code) = registry::register(ctx, candidate(&scope, "ticket", AGENT_ENROL, key_list)?)? {
         return Ok(Some(code));
     }
     let pb::IssueTicket { count, expires_at_ms: expires_ms, peers, .. } = *ticket;

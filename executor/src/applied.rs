@@ -2,21 +2,22 @@
 
 use cybermesh_proto::consensus::{Decision, OutboxHeads, ValidatorSet};
 use cybermesh_proto::{Digest, Height, ItemId, Kid, TimeUs, ValidatorIndex};
+pub use smol_str::SmolStr;
 
 use crate::history::ChangedRule;
 use crate::tree::TreeUpdate;
 pub use crate::view::{Replaced, Writes};
 
-/// The journal entry of one decided item. The item's bytes stay in its batch.
+/// The journal entry of one transaction: an event of a bundle, or another item. Its bytes stay in its batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DecidedItem {
-    /// The item's id.
+    /// The id of the event or the item.
     pub id: ItemId,
     /// The number of the outcome code.
     pub outcome: u16,
     /// The index of the item's batch in the block.
     pub batch: u32,
-    /// The position of the item in its batch.
+    /// The position among the transactions of that batch.
     pub position: u32,
     /// The search keys of an event with a final outcome, or of the event of an applied redrive. Duplicates
     /// and other items have no search keys.
@@ -29,27 +30,27 @@ pub struct SearchKeys {
     /// The id of the redriven event, if the item is a redrive.
     pub redriven: Option<ItemId>,
     /// The event's tenant.
-    pub tenant: String,
+    pub tenant: SmolStr,
     /// The event's correlation id, or an empty string.
-    pub correlation: String,
+    pub correlation: SmolStr,
     /// The kind of the event's subject, a space, and the subject in canonical form.
-    pub subject: String,
+    pub subject: SmolStr,
     /// The key of the event's producer.
     pub producer: Kid,
     /// The event's type.
-    pub event_type: String,
+    pub event_type: SmolStr,
     /// The event's severity.
     pub severity: u32,
     /// The event's resource, or an empty string.
-    pub resource: String,
+    pub resource: SmolStr,
     /// The event's labels, each as `name=value`.
-    pub labels: Vec<String>,
+    pub labels: Vec<SmolStr>,
     /// The clearance that a reader needs.
     pub clearance: u32,
     /// The event's layer.
     pub layer: u32,
     /// The event's device, or an empty string.
-    pub device: String,
+    pub device: SmolStr,
 }
 
 /// One outbound record of the block, as a leaf of the outbox tree.
@@ -72,10 +73,12 @@ pub struct OutboundRow {
 pub enum OutboundBody {
     /// The encoded leaf.
     Inline(Vec<u8>),
-    /// A reference to an item of this block. Readers rebuild the leaf from the item and its outcome.
+    /// A reference to a transaction of this block. Readers [rebuild](OutboundRow::leaf) the leaf from it and its outcome.
     Item {
-        /// The index of the item in the block.
+        /// The index of the transaction in the block.
         index: u32,
+        /// The reason in the dead letter of an event that a policy denied. Otherwise empty.
+        message: String,
     },
 }
 
@@ -92,7 +95,7 @@ pub struct Applied {
     pub replaced: Replaced,
     /// The new version of the tree.
     pub tree: TreeUpdate,
-    /// Items in the order of the block.
+    /// The transactions, in the order of the block.
     pub items: Vec<DecidedItem>,
     /// The changes of rules and proposals, in order.
     pub changed_rules: Vec<ChangedRule>,

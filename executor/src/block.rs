@@ -4,27 +4,24 @@
 //! [`apply`] only reads the store. The caller persists the result, so a crash during execution changes
 //! nothing.
 
-use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
+use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{Decision, Header, LogState, Outbox, OutboxHeads, ValidatorSet};
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::merkle::{Frontier, leaf_hash, leaf_hash_of, root_of};
+use cybermesh_proto::merkle::{Frontier, leaf_hash};
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Class, Code, Count, DecisionHash, Digest, Height, ItemId, TimeUs};
+use cybermesh_proto::{Code, Count, DecisionHash, Digest, Height, TimeUs};
 
-use crate::applied::{Applied, DecidedItem, OutboundRow, Quarantined, Replaced, SearchKeys, Writes};
-use crate::chain::{Chain, Topic};
-use crate::context::{BlockContext, PendingRecord};
-use crate::decoded::{Content, DecodedEvent};
+use crate::applied::{Applied, DecidedItem, OutboundRow, Quarantined, Replaced, Writes};
+use crate::chain::Chain;
+use crate::context::BlockContext;
 pub use crate::decoded::{DecodedBatch, DecodedItem};
 use crate::history::ChangedRule;
 use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
 use crate::secret::{Purpose, Secret};
-use crate::tree::{Tree, TreeView};
+use crate::transaction::{self, Outcome};
+use crate::tree::TreeView;
 use crate::view::{View, ViewError};
-use crate::{
-    due, event, finding, governance, log_report, members, outbound, policy_change, reachability, redrive,
-    rule, subject_expiry,
-};
+use crate::{due, finding, governance, members, outbound, policy_change, reachability, rule, subject_expiry};
 
 /// The result of the previous block, on which the next block builds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,8 +68,8 @@ pub fn apply(
         )));
     }
     let executed = execute(store, chain, signatures, parent, header, batches)?;
-    let tree =
-        store.tree().update(&executed.writes, |subtree| executed.secret.salt(header.height, subtree))?;
+    let salt = |subtree: &[u8]| executed.secret.salt(header.height, subtree);
+    let tree = store.tree().update_on(chain.threads, &executed.writes, salt)?;
     let decision = Decision {
         version: Decision::VERSION,
         chain: chain.id,
@@ -112,7 +109,7 @@ pub fn apply(
 /// The result that a block would have if it were decided.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Simulated {
-    /// The codes of the items, in order.
+    /// The codes of the transactions, in order.
     pub codes: Vec<Code>,
     /// The rows that the block would change.
     pub writes: Writes,
@@ -192,6 +189,8 @@ struct Executed {
     due: Option<TimeUs>,
 }
 
+/// Executes a block without savepoints, which would copy each changed row for each transaction. If a transaction fails,
+/// the block runs again with savepoints.
 fn execute(
     view: &dyn TreeView,
     chain: &Chain,
@@ -200,7 +199,23 @@ fn execute(
     header: &Header,
     batches: &[DecodedBatch],
 ) -> Result<Executed, ViewError> {
-    let mut ctx = BlockContext::new(chain, signatures, view, header)?;
+    let attempt = |has_savepoints| {
+        let mut ctx = BlockContext::new(chain, signatures, view, header)?;
+        ctx.has_savepoints = has_savepoints;
+        execute_in(ctx, view, parent, batches)
+    };
+    match attempt(false) {
+        Err(ViewError::Bound(_)) => attempt(true),
+        done => done,
+    }
+}
+
+fn execute_in(
+    mut ctx: BlockContext<'_>,
+    view: &dyn TreeView,
+    parent: &Parent,
+    batches: &[DecodedBatch],
+) -> Result<Executed, ViewError> {
     members::check_epoch(&mut ctx)?;
     ctx.secret = ctx.secret.extend(batches);
     ctx.state.put(keys::single(Space::Secret), ctx.secret)?;
@@ -209,131 +224,20 @@ fn execute(
     due::run(&mut ctx)?;
     reachability::tick(&mut ctx)?;
     governance::prune(&mut ctx)?;
-    let (items, tx) = execute_items(&mut ctx, view.tree(), batches)?;
+    let (items, outcomes) = transaction::execute_all(&mut ctx, view.tree(), batches)?;
     policy_change::review(&mut ctx)?;
     rule::report_left_out(&mut ctx);
     reachability::expire(&mut ctx)?;
     let evicted = subject_expiry::run(&mut ctx, view)?;
-    publish_scores(&mut ctx)?;
-    finish(ctx, parent, batches, items, tx, evicted)
-}
-
-fn execute_items(
-    ctx: &mut BlockContext<'_>,
-    tree: &Tree,
-    batches: &[DecodedBatch],
-) -> Result<(Vec<DecidedItem>, LogState), ViewError> {
-    let mut decided = Vec::new();
-    let mut leaves = Vec::new();
-    for (batch, number) in batches.iter().zip(0..) {
-        for (item, position) in batch.items.iter().zip(0..) {
-            let code = execute_item(ctx, tree, item)?;
-            let index = Count::new(ctx.index.into());
-            leaves.push(leaf_hash_of(&(index, batch.author, code.number(), &item.raw)));
-            let id = item.id;
-            let outcome = code.number();
-            let search_keys = search_keys(item, code);
-            decided.push(DecidedItem { id, outcome, batch: number, position, search_keys });
-            ctx.index = ctx.index.saturating_add(1);
-        }
-    }
-    let size = Count::new(ctx.index.into());
-    Ok((decided, LogState { size, root: root_of(&leaves) }))
-}
-
-fn execute_item(ctx: &mut BlockContext<'_>, tree: &Tree, item: &DecodedItem) -> Result<Code, ViewError> {
-    let done = ctx.run_atomically(|ctx| {
-        let code = match &item.content {
-            Content::Event(event) => event::apply(ctx, event)?,
-            Content::Governance(transaction) => governance::apply(ctx, transaction)?,
-            Content::Evidence(evidence) => members::apply_evidence(ctx, evidence, item.raw.bytes())?,
-            Content::Report(report) => log_report::apply(ctx, report)?,
-            Content::Redrive(redrive) => redrive::apply(ctx, tree, redrive)?,
-        };
-        record_outcome(ctx, item, code);
-        Ok(code)
-    })?;
-    match done {
-        Some(code) => Ok(code),
-        None => record_fault(ctx, item),
-    }
-}
-
-/// Records that an item panicked or broke a bound. An event still consumes its sequence number, because otherwise every
-/// redelivery would panic again.
-fn record_fault(ctx: &mut BlockContext<'_>, item: &DecodedItem) -> Result<Code, ViewError> {
-    ctx.run_atomically(|ctx| {
-        if let Content::Event(event) = &item.content {
-            event::consume_seq(ctx, &event.signed)?;
-        }
-        Ok(())
-    })?;
-    ctx.audit.push(AuditEntry::Fault(item.id));
-    record_outcome(ctx, item, Code::ExecutorFault);
-    Ok(Code::ExecutorFault)
-}
-
-/// Queues the outbound records for an event's outcome.
-fn record_outcome(ctx: &mut BlockContext<'_>, item: &DecodedItem, code: Code) {
-    if let Content::Event(event) = &item.content
-        && !event::is_of_agent(&event.signed)
-    {
-        let index = ctx.index;
-        ctx.records.extend(event::topics(code).iter().map(|&topic| PendingRecord::Item { topic, index }));
-    }
-}
-
-fn search_keys(item: &DecodedItem, code: Code) -> Option<SearchKeys> {
-    match &item.content {
-        Content::Event(event) if event::is_of_agent(&event.signed) => None,
-        Content::Event(event) if code.class() == Class::Final && code != Code::EventSeqUsed => {
-            Some(search_keys_of_event(event, None))
-        }
-        Content::Redrive(redrive) if code == Code::RedriveApplied => {
-            let event = DecodedEvent::new(redrive.origin().clone());
-            Some(search_keys_of_event(&event, Some(event.id)))
-        }
-        _ => None,
-    }
-}
-
-fn search_keys_of_event(decoded: &DecodedEvent, redriven: Option<ItemId>) -> SearchKeys {
-    let event = decoded.signed.event();
-    let correlation = event.trace.as_ref().map(|trace| trace.correlation_id.clone()).unwrap_or_default();
-    let subject = match &decoded.subject {
-        Some(subject) => [subject.kind.as_str(), subject.value.as_str()],
-        None => [event.entity_kind.as_str(), event.entity_value.as_str()],
-    };
-    SearchKeys {
-        redriven,
-        tenant: event.tenant.clone(),
-        correlation,
-        subject: subject.join(" "),
-        producer: decoded.signed.producer(),
-        event_type: event.r#type.clone(),
-        severity: event.severity_id,
-        resource: event.resource.clone(),
-        labels: event.labels.iter().map(|label| [label.name.as_str(), &label.value].join("=")).collect(),
-        clearance: event.clearance,
-        layer: event.layer,
-        device: event.device_id.clone(),
-    }
-}
-
-/// Publishes the changed scores that consumers can no longer extrapolate.
-fn publish_scores(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
-    for (scope, subject) in std::mem::take(&mut ctx.touched) {
-        finding::publish(ctx, scope.as_str(), &subject)?;
-    }
-    Ok(())
+    finding::publish(&mut ctx);
+    finish(ctx, parent, items, &outcomes, evicted)
 }
 
 fn finish(
     mut ctx: BlockContext<'_>,
     parent: &Parent,
-    batches: &[DecodedBatch],
     items: Vec<DecidedItem>,
-    tx: LogState,
+    outcomes: &[Outcome<'_>],
     evicted: u64,
 ) -> Result<Executed, ViewError> {
     let mut logs: Logs = ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.clone();
@@ -355,23 +259,22 @@ fn finish(
     logs.audit = LogRow::of(&audit, logs.audit.last)?;
     ctx.state.put(keys::single(Space::Logs), logs)?;
 
-    let records = std::mem::take(&mut ctx.records);
-    let now_ms = ctx.now_ms;
-    let epoch = ctx.epoch;
-    let item_leaf = |topic, index| item_leaf(batches, &items, topic, index, now_ms);
-    let numbered =
-        outbound::number_leaves(ctx.chain, &mut ctx.state, epoch, parent.decision, records, item_leaf)?;
+    let event_at = |index: u32| {
+        let outcome = outcomes.get(index as usize)?;
+        Some((outcome.transaction.event?, outcome.code))
+    };
+    let numbered = outbound::number_leaves(&mut ctx, parent.decision, &event_at)?;
 
     let set = current_set(&mut ctx)?;
     let Outlook { next, quarantines, due } = look_ahead(&mut ctx, &set)?;
-    let (writes, replaced) = ctx.state.writes();
+    let (writes, replaced) = ctx.state.writes(ctx.chain.threads);
     Ok(Executed {
         items,
         changed_rules: ctx.changed_rules,
         next,
         set_hash: set.hash(),
         history_root: history.root(),
-        tx,
+        tx: transaction::tree_of(ctx.chain.threads, outcomes),
         audit_log: log_state(&audit),
         outbox: numbered.outbox,
         audit_leaves,
@@ -385,27 +288,6 @@ fn finish(
         writes,
         replaced,
     })
-}
-
-fn item_leaf(
-    batches: &[DecodedBatch],
-    items: &[DecidedItem],
-    topic: Topic,
-    index: u32,
-    now_ms: u64,
-) -> Option<(Vec<u8>, Vec<u8>)> {
-    let decided = items.get(usize::try_from(index).ok()?)?;
-    let batch = batches.get(usize::try_from(decided.batch).ok()?)?;
-    match &batch.items.get(usize::try_from(decided.position).ok()?)?.content {
-        Content::Event(event) => outbound::leaf_of_event(topic as u16, event, decided.outcome, now_ms),
-        Content::Redrive(redrive) => outbound::leaf_of_event(
-            topic as u16,
-            &DecodedEvent::new(redrive.event().clone()),
-            decided.outcome,
-            now_ms,
-        ),
-        _ => None,
-    }
 }
 
 /// Appends the block's audit entries to the hash-chained audit log and queues their records.

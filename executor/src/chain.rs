@@ -7,7 +7,7 @@ use cybermesh_proto::{ChainId, DecisionHash, Digest, PROTOCOL_VERSION, TimeUs};
 
 use crate::protected::Protected;
 
-/// The inbound topics of signed events.
+/// The inbound topics of bundles.
 pub const SOURCES: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
 
 /// The constants of a chain.
@@ -27,6 +27,7 @@ pub struct Chain {
     pub time_us: TimeUs,
     partitions: Vec<u32>,
     pub(crate) protected: Protected,
+    pub(crate) threads: usize,
 }
 
 impl Chain {
@@ -43,7 +44,14 @@ impl Chain {
             time_us: genesis.time_us,
             partitions: genesis.topics.iter().map(|topic| topic.partitions).collect(),
             protected: Protected::new(&genesis.protected),
+            threads: 1,
         }
+    }
+
+    /// Lets a large block encode and hash on this many threads. No result depends on the number.
+    #[must_use]
+    pub fn with_threads(self, threads: usize) -> Self {
+        Self { threads, ..self }
     }
 
     /// Returns constants for a [replay](crate::replay) without a chain, which protect only what every chain protects.
@@ -58,6 +66,7 @@ impl Chain {
             time_us: TimeUs::ZERO,
             partitions: vec![1; TOPICS.len()],
             protected: Protected::new(&[]),
+            threads: 1,
         }
     }
 

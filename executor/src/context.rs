@@ -1,6 +1,7 @@
 //! The mutable context of the block being executed, and the types that the item handlers share.
 //!
-//! Each item runs atomically: a panic rolls back the item's writes, records and log entries.
+//! Each item runs atomically: a panic rolls back the item's writes, records and log entries. Only a bug causes a
+//! panic, so a block first runs without savepoints, and starts again with them if an item fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,6 +15,7 @@ use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, TimeUs};
+use smallvec::SmallVec;
 
 use crate::chain::{Chain, Topic};
 use crate::condition::Facts;
@@ -21,7 +23,7 @@ use crate::history::ChangedRule;
 use crate::in_force::InForce;
 use crate::parameters::Parameters;
 use crate::rows::keys;
-use crate::rows::{Administrators, Groups, KeyRow, Policies, ProducerId, Space, Terms};
+use crate::rows::{Administrators, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms};
 use crate::secret::{Purpose, Secret};
 use crate::state::State;
 use crate::subject::Subject;
@@ -33,12 +35,17 @@ pub(crate) type ItemResult = Result<Code, ViewError>;
 /// The result of a governance action: `Ok(None)` if it was applied, `Ok(Some(code))` if it was refused.
 pub(crate) type ActionResult = Result<Option<Code>, ViewError>;
 
+/// The key of an outbound record. A tenant with an IPv4 address needs no allocation.
+pub(crate) type RecordKey = SmallVec<[u8; 64]>;
+
 /// An outbound record that has no partition and sequence number yet.
 pub(crate) enum PendingRecord {
     /// A record with its own content.
-    Inline { topic: Topic, key: Vec<u8>, value: Vec<u8> },
-    /// A record that describes the item at `index` of the block.
+    Inline { topic: Topic, key: RecordKey, value: Vec<u8> },
+    /// A record that describes the transaction at `index` of the block.
     Item { topic: Topic, index: u32 },
+    /// The dead letter of the event at `index`, which a policy denies.
+    Denial { index: u32, message: String },
 }
 
 /// The registry's entry for an event's producer at the current height.
@@ -50,6 +57,7 @@ pub(crate) struct Producer {
     pub(crate) standing_bp: u16,
     pub(crate) reach: Reach,
     pub(crate) owner: Text<64>,
+    pub(crate) conduct_key: Key,
     groups: Groups,
 }
 
@@ -57,7 +65,8 @@ impl Producer {
     pub(crate) fn new(kid: Kid, row: &KeyRow, terms: &Terms) -> Self {
         let Terms { demand, standing_bp, reach, .. } = *terms;
         let (tenant, owner) = (row.tenant.clone(), row.subject.clone());
-        Self { kid, tenant, demand, standing_bp, reach, owner, groups: terms.groups.clone() }
+        let conduct_key = keys::conduct(ProducerId { tenant: tenant.as_str(), kid });
+        Self { kid, tenant, demand, standing_bp, reach, owner, conduct_key, groups: terms.groups.clone() }
     }
 
     pub(crate) fn facts<'a>(&'a self, signed: &'a SignedEvent, subject: Option<&'a Subject>) -> Facts<'a> {
@@ -87,17 +96,17 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) time_us: TimeUs,
     pub(crate) now_ms: u64,
     pub(crate) parameters: Parameters,
-    /// The secret, which includes the signatures of this block.
+    /// The secret, which includes the items of this block.
     pub(crate) secret: Secret,
     /// The time up to which all expired rules have been lifted.
     pub(crate) settled_ms: u64,
-    /// The index in the block of the item being executed.
+    /// The index in the block of the transaction being executed.
     pub(crate) index: u32,
+    /// Whether each item gets a savepoint.
+    pub(crate) has_savepoints: bool,
     pub(crate) records: Vec<PendingRecord>,
     pub(crate) audit: Vec<AuditEntry>,
     pub(crate) changed_rules: Vec<ChangedRule>,
-    /// The scopes and subjects of the scores that may have moved.
-    pub(crate) touched: BTreeSet<(Text<64>, Subject)>,
     /// The scopes and subjects of the automatic rules that their tenant's limit prevented.
     pub(crate) left_out: BTreeSet<(Text<64>, Subject)>,
     /// The policies of the tenants that this block has needed so far.
@@ -154,10 +163,10 @@ impl<'a> BlockContext<'a> {
             secret,
             settled_ms: 0,
             index: 0,
+            has_savepoints: true,
             records: Vec::new(),
             audit: Vec::new(),
             changed_rules: Vec::new(),
-            touched: BTreeSet::new(),
             left_out: BTreeSet::new(),
             in_force: BTreeMap::new(),
         })
@@ -197,12 +206,14 @@ impl<'a> BlockContext<'a> {
     }
 
     /// Runs `work` for one item. If `work` panics or breaks a bound, its changes are rolled back and the result
-    /// is `None`.
+    /// is `None`. Without savepoints, the result is [`ViewError::Bound`], and the context must be dropped.
     pub(crate) fn run_atomically<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, ViewError>,
     ) -> Result<Option<T>, ViewError> {
-        self.state.begin();
+        if self.has_savepoints {
+            self.state.begin();
+        }
         let records = self.records.len();
         let audit = self.audit.len();
         let changed_rules = self.changed_rules.len();
@@ -212,6 +223,9 @@ impl<'a> BlockContext<'a> {
         match done {
             Ok(Err(ViewError::Bound(_))) | Err(_) => {}
             Ok(done) => return done.map(Some),
+        }
+        if !self.has_savepoints {
+            return Err(ViewError::Bound("an item without a savepoint"));
         }
         self.state.roll_back();
         self.records.truncate(records);

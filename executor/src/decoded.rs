@@ -1,15 +1,14 @@
 //! Decoded batches and items, the input of the executor.
 //!
-//! Decoding does not depend on the state, so the executor can use the events that the mempool's check decoded.
-
-use std::sync::Arc;
+//! Decoding does not depend on the state. A bundle that the mempool has checked is not decoded again.
 
 use cybermesh_proto::consensus::{Batch, Evidence, Item, LogReport};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ItemId, Refusal, ValidatorIndex};
 
+use crate::flat::Few;
 use crate::subject::Subject;
 
 /// A batch whose items are decoded.
@@ -25,30 +24,39 @@ pub struct DecodedItem {
     pub(crate) raw: Item,
     pub(crate) id: ItemId,
     pub(crate) content: Content,
+    /// The subject of each event.
+    subjects: Few<Option<Subject>>,
 }
 
 pub(crate) enum Content {
-    Event(DecodedEvent),
+    Bundle(Bundle),
     Governance(Box<SignedGovernance>),
     Evidence(Box<Evidence>),
     Report(Box<LogReport>),
     Redrive(Box<SignedRedrive>),
 }
 
-/// An event with its id and canonical subject.
-pub(crate) struct DecodedEvent {
-    pub(crate) signed: Arc<SignedEvent>,
-    pub(crate) id: ItemId,
+/// An event with its canonical subject.
+#[derive(Clone, Copy)]
+pub(crate) struct DecodedEvent<'a> {
+    pub(crate) signed: &'a SignedEvent,
     /// The subject, or `None` if the value is invalid for its kind.
-    pub(crate) subject: Option<Subject>,
+    pub(crate) subject: Option<&'a Subject>,
+}
+
+/// An event of a bundle, or an item of another kind.
+#[derive(Clone, Copy)]
+pub(crate) struct Transaction<'a> {
+    pub(crate) item: &'a DecodedItem,
+    /// The event of the bundle, or that of a redrive with its migration.
+    pub(crate) event: Option<DecodedEvent<'a>>,
 }
 
 impl DecodedBatch {
     /// Decodes every item of a batch. Decoding cannot fail for a batch that passed verification.
-    pub fn new(batch: Batch) -> Result<Self, Refusal> {
-        let author = batch.header.author;
-        let items = batch.items.into_vec().into_iter().map(DecodedItem::new).collect::<Result<_, _>>()?;
-        Ok(Self { author, items })
+    pub fn new(batch: &Batch) -> Result<Self, Refusal> {
+        let items = batch.items.iter().cloned().map(DecodedItem::new).collect::<Result<_, _>>()?;
+        Ok(Self { author: batch.header.author, items })
     }
 
     /// Returns the sum of the items' bytes.
@@ -57,24 +65,10 @@ impl DecodedBatch {
         self.items.iter().map(|item| u64::try_from(item.raw.bytes().len()).unwrap_or(u64::MAX)).sum()
     }
 
-    /// Decodes only the items for which `events` has no decoded event. Each event must come from the item at its
-    /// position.
-    pub fn with_events(
-        batch: &Batch,
-        mut events: impl Iterator<Item = Option<Arc<SignedEvent>>>,
-    ) -> Result<Self, Refusal> {
-        let decode = |item: &Item| match events.next().flatten() {
-            Some(signed) => {
-                debug_assert!(signed.received() == item.bytes(), "the event belongs to another item");
-                let event = DecodedEvent::new(signed);
-                Ok(DecodedItem { raw: item.clone(), id: event.id, content: Content::Event(event) })
-            }
-            None => DecodedItem::new(item.clone()),
-        };
-        Ok(Self {
-            author: batch.header.author,
-            items: batch.items.iter().map(decode).collect::<Result<_, _>>()?,
-        })
+    /// Returns one entry for each transaction: its event, the event of a redrive, or `None` for another item.
+    pub fn events(&self) -> impl Iterator<Item = Option<&SignedEvent>> {
+        let transactions = self.items.iter().flat_map(DecodedItem::transactions);
+        transactions.map(|transaction| transaction.event.map(|event| event.signed))
     }
 }
 
@@ -83,40 +77,53 @@ impl DecodedItem {
     pub fn new(item: Item) -> Result<Self, Refusal> {
         let bytes = item.bytes();
         let content = match &item {
-            Item::Event(bytes) => {
-                Content::Event(DecodedEvent::new(SignedEvent::decode_shared(bytes.share())?))
-            }
+            Item::Event(bytes) => Content::Bundle(bytes.bundle()?.clone()),
             Item::Governance(_) => Content::Governance(Box::new(SignedGovernance::decode(bytes)?)),
             Item::Redrive(_) => Content::Redrive(Box::new(SignedRedrive::decode(bytes)?)),
             Item::Evidence(_) => Content::Evidence(Box::new(decode_canonical(bytes)?)),
             Item::Report(_) => Content::Report(Box::new(decode_canonical(bytes)?)),
         };
         let id = match &content {
-            Content::Event(event) => event.id,
             Content::Governance(transaction) => transaction.id(),
             Content::Redrive(redrive) => redrive.id(),
-            Content::Evidence(_) | Content::Report(_) => item.identity()?,
+            Content::Bundle(_) | Content::Evidence(_) | Content::Report(_) => item.identity()?,
         };
-        Ok(Self { raw: item, id, content })
+        let subjects = content.events().iter().map(subject_of).collect();
+        Ok(Self { raw: item, id, content, subjects })
     }
 
-    /// Returns the event, or the event of a redrive.
-    #[must_use]
-    pub fn event(&self) -> Option<&SignedEvent> {
-        match &self.content {
-            Content::Event(event) => Some(&event.signed),
-            Content::Redrive(redrive) => Some(redrive.event()),
-            Content::Governance(_) | Content::Evidence(_) | Content::Report(_) => None,
+    /// Returns the events of a bundle, or else the item itself.
+    pub(crate) fn transactions(&self) -> impl Iterator<Item = Transaction<'_>> {
+        let events = self.content.events().iter().zip(&self.subjects);
+        let events = events.map(|(signed, subject)| Some(DecodedEvent { signed, subject: subject.as_ref() }));
+        events
+            .chain(self.subjects.is_empty().then_some(None))
+            .map(move |event| Transaction { item: self, event })
+    }
+}
+
+impl Content {
+    fn events(&self) -> &[SignedEvent] {
+        match self {
+            Self::Bundle(bundle) => bundle.events(),
+            Self::Redrive(redrive) => std::slice::from_ref(redrive.event()),
+            Self::Governance(_) | Self::Evidence(_) | Self::Report(_) => &[],
         }
     }
 }
 
-impl DecodedEvent {
-    /// Computes the id and the subject of an event.
-    pub(crate) fn new(signed: impl Into<Arc<SignedEvent>>) -> Self {
-        let signed = signed.into();
-        let event = signed.event();
-        let subject = Subject::parse(&event.entity_kind, &event.entity_value);
-        Self { id: signed.id(), subject, signed }
+impl<'a> Transaction<'a> {
+    /// Returns the event, unless the transaction is a redrive or has no event.
+    pub(crate) const fn bundled_event(&self) -> Option<DecodedEvent<'a>> {
+        if matches!(self.item.content, Content::Bundle(_)) { self.event } else { None }
     }
+
+    pub(crate) fn id(&self) -> ItemId {
+        self.bundled_event().map_or(self.item.id, |event| event.signed.id())
+    }
+}
+
+/// Returns the canonical subject of an event, or `None` if the value is invalid for its kind.
+pub(crate) fn subject_of(signed: &SignedEvent) -> Option<Subject> {
+    Subject::parse(&signed.event().entity_kind, &signed.event().entity_value)
 }

@@ -1,5 +1,6 @@
 //! Executes one event: authorizes the producer, claims the sequence number and dispatches on the event type.
 //!
+//! The events of a bundle share one lookup of their key. Each has the outcome that it would have in a bundle of its own.
 //! The order of the checks determines the outcome code. See `docs/reference/effects.md`, sections 1 and 2.
 
 use cybermesh_proto::event::{Demand, SignedEvent};
@@ -7,7 +8,7 @@ use cybermesh_proto::event_type::{is_exempt, is_reserved};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{Class, Code, Kid};
+use cybermesh_proto::{Class, Code};
 
 use crate::chain::Topic;
 use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer};
@@ -15,11 +16,11 @@ use crate::decoded::DecodedEvent;
 use crate::history::{self, Person};
 use crate::policy_effect::Judgement;
 use crate::request::{self, Request};
-use crate::rows::{Bundle, Conduct, KeyRow, RuleAction, Space, keys};
+use crate::rows::{Conduct, Key, KeyListRow, KeyRow, RuleAction, Space, Terms, keys};
 use crate::score::ReviewStatus;
 use crate::view::ViewError;
 use crate::window::{self, SeqClaim};
-use crate::{agent, finding, outbound, policy_effect};
+use crate::{agent, finding, policy_effect};
 
 /// The kind of effect that an event type has.
 enum EventKind {
@@ -30,33 +31,101 @@ enum EventKind {
     Unknown,
 }
 
+/// The facts about a key that hold for all events of a bundle. No event changes them.
+pub(crate) struct Sender {
+    pub(crate) producer: Producer,
+    role: Role,
+    terms: Terms,
+    has_required_signatures: bool,
+    /// Whether the events name the key's tenant and this network.
+    is_at_home: bool,
+    stream_key: Key,
+}
+
+impl Sender {
+    /// Reads the current registry for any event of a bundle. Returns `None` if the key is unknown or has ended.
+    pub(crate) fn look_up(
+        ctx: &mut BlockContext<'_>,
+        signed: &SignedEvent,
+    ) -> Result<Option<Self>, ViewError> {
+        let kid = signed.producer();
+        let event = signed.event();
+        let Some(row) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else { return Ok(None) };
+        let Some(terms) = row.at(ctx.height).cloned() else { return Ok(None) };
+        let role = row.role;
+        let producer = Producer::new(kid, row, &terms);
+        Ok(Some(Self {
+            role,
+            terms,
+            has_required_signatures: producer.demand != Demand::AllKeys || has_all_signatures(ctx, signed)?,
+            is_at_home: event.tenant == producer.tenant.as_str() && event.network == ctx.chain.network,
+            stream_key: keys::stream(producer.id(), event.stream),
+            producer,
+        }))
+    }
+
+    fn claim(&self, ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<SeqClaim, ViewError> {
+        window::claim(ctx, self.producer.id(), &self.stream_key, signed)
+    }
+}
+
+/// Checks one event against the key of its bundle. Each event has its own type, so no event inherits a right from a
+/// neighbour.
+pub(crate) fn authorize<'s>(sender: Option<&'s Sender>, signed: &SignedEvent) -> Result<&'s Sender, Code> {
+    let event_type = &signed.event().r#type;
+    match sender {
+        None => Err(Code::AuthnDenyRevoked),
+        Some(sender) if sender.role != Role::of_event(event_type) => Err(Code::AuthnDenyRevoked),
+        Some(sender) if !sender.has_required_signatures => Err(Code::AuthnDenyDemandRaised),
+        Some(sender) if !sender.terms.allows(event_type) => Err(Code::AuthzDenyType),
+        Some(sender) if !sender.is_at_home => Err(Code::AuthzDenyTenant),
+        Some(sender) => Ok(sender),
+    }
+}
+
 /// Executes an event and returns its outcome.
-pub(crate) fn apply(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent) -> ItemResult {
-    let event = decoded.signed.event();
-    let producer = match authorize_producer(ctx, &decoded.signed)? {
-        Ok(producer) => producer,
+pub(crate) fn apply(
+    ctx: &mut BlockContext<'_>,
+    sender: Option<&Sender>,
+    decoded: DecodedEvent<'_>,
+) -> ItemResult {
+    let signed = decoded.signed;
+    let sender = match authorize(sender, signed) {
+        Ok(sender) => sender,
         Err(code) => return Ok(code),
     };
-    if is_of_agent(&decoded.signed) {
-        return agent::apply(ctx, &decoded.signed);
+    if is_of_agent(signed) {
+        return agent::apply(ctx, signed);
     }
-    match window::claim(ctx, producer.id(), event.stream, event.seq, decoded.id)? {
+    match sender.claim(ctx, signed)? {
         SeqClaim::Used if !planted(Fault::SeqUsedAgain) => return Ok(Code::EventSeqUsed),
         SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
         SeqClaim::Granted | SeqClaim::Used => {}
         SeqClaim::BeyondWindow => return Ok(Code::EventBeyondSpan),
         SeqClaim::TooManyStreams => return Ok(Code::EventTooManyStreams),
     }
-    if !is_exempt(&event.r#type) {
-        let facts = producer.facts(&decoded.signed, decoded.subject.as_ref());
-        let bytes = decoded.signed.received().len() as u64;
+    let producer = &sender.producer;
+    let (code, denial) = apply_effect(ctx, decoded, producer)?;
+    if !is_exempt(&signed.event().r#type) {
+        let facts = producer.facts(signed, decoded.subject);
+        let bytes = || charged_bytes(signed, code);
         policy_effect::charge(ctx, producer.tenant.as_str(), &facts, producer.kid, bytes)?;
     }
-    let (code, denial) = apply_effect(ctx, decoded, &producer)?;
     if let Some(message) = denial {
-        outbound::emit_denial(ctx, decoded, message);
+        ctx.records.push(PendingRecord::Denial { index: ctx.index, message });
     }
     Ok(code)
+}
+
+/// Returns the bytes that a quota charges. A dead letter and a record of evidence repeat the signatures of the whole
+/// bundle, so their event pays for that copy instead of its share.
+fn charged_bytes(signed: &SignedEvent, code: Code) -> u64 {
+    let is_applied = matches!(code, Code::EventApplied | Code::EventAppliedLate);
+    if is_applied && matches!(kind_of(&signed.event().r#type), EventKind::Finding) {
+        signed.charged_bytes()
+    } else {
+        signed.encode().len() as u64
+    }
 }
 
 /// Returns whether an event is an enrolment or an acknowledgement. Such an event uses no sequence number, and has no
@@ -66,11 +135,15 @@ pub(crate) fn is_of_agent(signed: &SignedEvent) -> bool {
 }
 
 /// Consumes the sequence number of an event that panicked, so that a redelivery counts as a duplicate.
-pub(crate) fn consume_seq(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<(), ViewError> {
+pub(crate) fn consume_seq(
+    ctx: &mut BlockContext<'_>,
+    sender: Option<&Sender>,
+    signed: &SignedEvent,
+) -> Result<(), ViewError> {
     if !is_of_agent(signed)
-        && let Ok(producer) = authorize_producer(ctx, signed)?
+        && let Ok(sender) = authorize(sender, signed)
     {
-        window::claim(ctx, producer.id(), signed.event().stream, signed.event().seq, signed.id())?;
+        sender.claim(ctx, signed)?;
     }
     Ok(())
 }
@@ -79,7 +152,7 @@ pub(crate) fn consume_seq(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> R
 /// Redrives enter here, because they claim no sequence number.
 pub(crate) fn apply_effect(
     ctx: &mut BlockContext<'_>,
-    decoded: &DecodedEvent,
+    decoded: DecodedEvent<'_>,
     producer: &Producer,
 ) -> Result<(Code, Option<String>), ViewError> {
     let event = decoded.signed.event();
@@ -90,14 +163,14 @@ pub(crate) fn apply_effect(
     if matches!(kind, EventKind::Unknown) {
         return Ok((Code::EventTypeReserved, None));
     }
-    let Some(subject) = &decoded.subject else { return Ok((Code::EventSubject, None)) };
-    let input = EventContext { signed: &decoded.signed, id: decoded.id, subject };
+    let Some(subject) = decoded.subject else { return Ok((Code::EventSubject, None)) };
+    let input = EventContext { signed: decoded.signed, id: decoded.signed.id(), subject };
     let first_change = ctx.changed_rules.len();
-    let person = || Person { owner: producer.owner.clone(), event: decoded.id };
+    let person = || Person { owner: producer.owner.clone(), event: input.id };
     let code = match kind {
         EventKind::Finding | EventKind::Evidence => {
             let is_finding = matches!(kind, EventKind::Finding);
-            let conduct: Conduct = ctx.state.get_or_default(&keys::conduct(producer.id()))?;
+            let conduct: Conduct = ctx.state.get_or_default(&producer.conduct_key)?;
             let is_trusted = conduct.quarantined == 0 && producer.standing_bp > 0;
             let is_counted = is_finding && is_trusted && subject.kind().takes_rules();
             match policy_effect::judge(ctx, &input, producer, is_counted)? {
@@ -139,46 +212,11 @@ fn planted_panic() {
     panic!("planted");
 }
 
-/// Checks the event against the current registry. Returns the producer, or the code of the refusal.
-pub(crate) fn authorize_producer(
-    ctx: &mut BlockContext<'_>,
-    signed: &SignedEvent,
-) -> Result<Result<Producer, Code>, ViewError> {
-    let kid = signed.producer();
-    let event = signed.event();
-    let height = ctx.height;
-    let Some(row) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else {
-        return Ok(Err(Code::AuthnDenyRevoked));
-    };
-    let Some(terms) = row.at(height).filter(|_| row.role == Role::of_event(&event.r#type)) else {
-        return Ok(Err(Code::AuthnDenyRevoked));
-    };
-    let allowed = terms.allows(&event.r#type);
-    let same_tenant = event.tenant == row.tenant.as_str() && event.network == ctx.chain.network;
-    let producer = Producer::new(kid, row, terms);
-    if producer.demand == Demand::WholeBundle && !has_all_signatures(ctx, signed, &kid)? {
-        return Ok(Err(Code::AuthnDenyDemandRaised));
-    }
-    if !allowed {
-        return Ok(Err(Code::AuthzDenyType));
-    }
-    Ok(if same_tenant { Ok(producer) } else { Err(Code::AuthzDenyTenant) })
-}
-
-/// Returns whether the event carries a signature for each key of the producer's bundle.
-fn has_all_signatures(
-    ctx: &mut BlockContext<'_>,
-    signed: &SignedEvent,
-    kid: &Kid,
-) -> Result<bool, ViewError> {
-    let bundle: &Bundle = ctx.state.get_required(&keys::by_kid(Space::Bundles, kid))?;
-    let required = bundle.0.keys().iter().map(|key| key.algorithm);
-    Ok(required.eq(signed.algorithms()) || covers_bundle(bundle, signed))
-}
-
-fn covers_bundle(bundle: &Bundle, signed: &SignedEvent) -> bool {
-    let has = |algorithm: Algorithm| signed.algorithms().any(|one| one == algorithm);
-    bundle.0.keys().iter().all(|key| has(key.algorithm))
+/// Returns whether the event's bundle carries a signature for each key of the producer's key list.
+fn has_all_signatures(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<bool, ViewError> {
+    let key_list: &KeyListRow = ctx.state.get_required(&keys::by_kid(Space::KeyLists, &signed.producer()))?;
+    let has = |algorithm: Algorithm| signed.seal().algorithms().any(|signed| signed == algorithm);
+    Ok(key_list.0.keys().iter().all(|key| has(key.algorithm)))
 }
 
 fn kind_of(event_type: &str) -> EventKind {
@@ -203,7 +241,7 @@ pub(crate) fn topics(code: Code) -> &'static [Topic] {
     match code {
         Code::EventSeqUsed => &[],
         Code::EventApplied | Code::EventAppliedLate => &[Topic::Events],
-        // The dead letter carries a message, so it cannot be rebuilt from the item.
+        // The dead letter has been queued with its message.
         Code::PolicyDenied => &[Topic::Events],
         code if code.class() == Class::Final => &[Topic::Events, Topic::Dlq],
         _ => &[],

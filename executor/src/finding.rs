@@ -6,12 +6,14 @@
 
 use cybermesh_proto::access::{ALL_TENANTS, all_tenants};
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
+use cybermesh_proto::message::pb::control::v1::Reputation;
 use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{Code, Digest, ItemId};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
 use crate::rows::{Conduct, Origin, ProducerId, RuleAction, RuleRow, keys};
-use crate::score::{BP_SCALE, Contributor, Corroboration, PublishedScore, ReviewStatus, ScoreRow, weight};
+use crate::score::{BP_SCALE, Contributor, PublishedScore, ReviewStatus, ScoreRow, weight};
+use crate::secret::Purpose;
 use crate::subject::{Kind, Subject};
 use crate::view::ViewError;
 use crate::{outbound, proposal, rule};
@@ -36,12 +38,11 @@ pub(crate) fn apply(
         return Ok(Code::EventApplied);
     }
     let scope = score_scope(ctx, producer)?;
-    let key = keys::score(scope.as_str(), input.subject);
-    let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
+    let place = ctx.state.place::<ScoreRow>(&keys::inline_score(scope.as_str(), input.subject))?;
     let at = event.created_at_ms.min(ctx.now_ms);
-    let mut counts_from_ms = record.counts_from_ms;
+    let mut counts_from_ms = ctx.state.subjects.at(place).map_or(0, |row| row.counts_from_ms);
     if scope != producer.tenant {
-        let own = ctx.state.get::<ScoreRow>(&keys::score(producer.tenant.as_str(), input.subject))?;
+        let own = ctx.state.get::<ScoreRow>(&keys::inline_score(producer.tenant.as_str(), input.subject))?;
         counts_from_ms = counts_from_ms.max(own.map_or(0, |own| own.counts_from_ms));
     }
     if at < counts_from_ms {
@@ -52,9 +53,10 @@ pub(crate) fn apply(
         tenant: producer.tenant.clone(),
         denies_alone: producer.reach.denies_alone,
     };
+    let mut record = ctx.state.subjects.take(place).unwrap_or_default();
     record.add(contributor, input.id, weight, at, ctx.now_ms, ctx.parameters.half_life_ms);
     update_automatic_rule(ctx, &scope, input.subject, &mut record, None)?;
-    ctx.state.put(key, record)?;
+    ctx.state.subjects.touch(place, record);
     Ok(Code::EventApplied)
 }
 
@@ -80,46 +82,33 @@ fn update_automatic_rule(
     record: &mut ScoreRow,
     due_ms: Option<u64>,
 ) -> Result<(), ViewError> {
-    if due_ms.is_none() {
-        ctx.touched.insert((scope.clone(), subject.clone()));
-    }
     let parameters = ctx.parameters;
-    let existing = match &record.rule {
-        Some(bound) => {
-            Some(ctx.state.get_required::<RuleRow>(&keys::automatic_rule(subject, bound.as_str()))?.clone())
-        }
-        None => None,
-    };
     let Some((thresholds, max_blocks)) = ctx.in_force(scope.as_str())?.score(&parameters, subject) else {
-        record.rule = None;
-        return existing.map_or(Ok(()), |row| rule::lift(ctx, &row, rule::SCORE_IS_OFF));
+        return release(ctx, subject, record, rule::SCORE_IS_OFF);
     };
     // Renewals keep their rhythm, so the rules do not depend on the times of empty blocks.
     let delay_ms =
         due_ms.and_then(|due_ms| ctx.now_ms.saturating_sub(due_ms).checked_rem(thresholds.ttl_ms / 2));
     let at_ms = ctx.now_ms.saturating_sub(delay_ms.unwrap_or(0));
-    let score = u64::from(record.score(at_ms, parameters.half_life_ms));
-    if existing.is_none() && score < thresholds.deny {
+    let peaks = record.peaks(at_ms, parameters.half_life_ms);
+    let score = u64::from(peaks.score());
+    if record.rule.is_none() && score < thresholds.deny {
         return Ok(());
     }
-    let found = record.corroboration(at_ms, parameters.half_life_ms, parameters.corroboration_floor);
-    let corroborated = found.alone || u64::from(found.points) >= parameters.corroboration;
-    let bound = rule_scope(&found);
+    let support = peaks.support(parameters.corroboration_floor);
+    let corroborated = support.alone || u64::from(support.points) >= parameters.corroboration;
+    let bound = rule_scope(&support.tenants);
     let lifetime = (at_ms, thresholds.ttl_ms);
-    if let Some(row) = existing {
+    if let Some(held) = &record.rule {
         if score < thresholds.lift || !corroborated {
-            record.rule = None;
-            return rule::lift(
-                ctx,
-                &row,
-                if corroborated { "the score fell" } else { "too few agree any more" },
-            );
+            let why = if corroborated { "the score fell" } else { "too few agree any more" };
+            return release(ctx, subject, record, why);
         }
-        let moves =
-            bound.as_str() != row.scope.as_str() && (due_ms.is_some() || bound.as_str() == ALL_TENANTS);
+        let moves = bound != *held && (due_ms.is_some() || bound.as_str() == ALL_TENANTS);
         if due_ms.is_some() {
-            let renewed = automatic(ctx, subject, &found, score, lifetime)?;
-            rule::put(ctx, RuleRow { scope: row.scope, height: row.height, ..renewed })?;
+            let RuleRow { scope, height, .. } = held_rule(ctx, subject, held)?;
+            let renewed = automatic(ctx, subject, record, score, lifetime)?;
+            rule::put(ctx, RuleRow { scope, height, ..renewed })?;
         }
         if !moves || score < thresholds.deny {
             return Ok(());
@@ -130,7 +119,7 @@ fn update_automatic_rule(
     if !is_wanted || proposal::is_spared(ctx, bound.as_str(), subject)? {
         return Ok(());
     }
-    let row = automatic(ctx, subject, &found, score, lifetime)?;
+    let row = automatic(ctx, subject, record, score, lifetime)?;
     if !proposal::admit(ctx, &row, max_blocks, None)? {
         return Ok(());
     }
@@ -146,13 +135,31 @@ fn update_automatic_rule(
     rule::put(ctx, row)
 }
 
+fn held_rule(ctx: &mut BlockContext<'_>, subject: &Subject, bound: &Text<64>) -> Result<RuleRow, ViewError> {
+    ctx.state.get_required::<RuleRow>(&keys::automatic_rule(subject, bound.as_str())).cloned()
+}
+
+/// Lifts the rule that a score holds, if any.
+fn release(
+    ctx: &mut BlockContext<'_>,
+    subject: &Subject,
+    record: &mut ScoreRow,
+    why: &str,
+) -> Result<(), ViewError> {
+    let Some(bound) = record.rule.take() else { return Ok(()) };
+    let row = held_rule(ctx, subject, &bound)?;
+    rule::lift(ctx, &row, why)
+}
+
 fn automatic(
     ctx: &BlockContext<'_>,
     subject: &Subject,
-    found: &Corroboration,
+    record: &ScoreRow,
     score: u64,
     (made_ms, ttl_ms): (u64, u64),
 ) -> Result<RuleRow, ViewError> {
+    let found =
+        record.corroboration(made_ms, ctx.parameters.half_life_ms, ctx.parameters.corroboration_floor);
     let denies = matches!(subject.kind(), Kind::Ip | Kind::Cidr);
     let reason = match (found.counting.len(), found.tenants.len()) {
         (1, _) => format!("score {score} of 10000, by 1 producer"),
@@ -165,7 +172,7 @@ fn automatic(
         subject: subject.clone(),
         origin: Origin::Score,
         action: if denies { RuleAction::Deny } else { RuleAction::Quarantine },
-        scope: rule_scope(found).widen(),
+        scope: rule_scope(&found.tenants).widen(),
         priority: u16::try_from(ctx.parameters.automatic_priority).unwrap_or(u16::MAX),
         made_ms,
         expires_ms: made_ms.saturating_add(ttl_ms),
@@ -178,26 +185,27 @@ fn automatic(
 }
 
 /// Returns the tenant that all counting producers share, or `*` if they belong to several tenants.
-fn rule_scope(found: &Corroboration) -> Text<64> {
-    match found.tenants.as_slice() {
+fn rule_scope(tenants: &[Text<64>]) -> Text<64> {
+    match tenants {
         [one] => one.clone(),
         _ => all_tenants(),
     }
 }
 
-/// Publishes a subject's score if it has left the band that consumers extrapolate.
-pub(crate) fn publish(ctx: &mut BlockContext<'_>, scope: &str, subject: &Subject) -> Result<(), ViewError> {
-    let key = keys::score(scope, subject);
-    let now = ctx.now_ms;
-    let half_life = ctx.parameters.half_life_ms;
-    let Some(record) = ctx.state.get::<ScoreRow>(&key)? else { return Ok(()) };
-    if !record.published.is_outdated(record.score(now, half_life), now, half_life) {
-        return Ok(());
-    }
-    let published = PublishedScore::new(now, half_life, |at| record.score(at, half_life));
-    let record = ScoreRow { published, ..record.clone() };
-    outbound::emit_reputation(ctx, scope, subject, &record);
-    ctx.state.put(key, record)
+/// Publishes the touched scores that have left the band that consumers extrapolate.
+pub(crate) fn publish(ctx: &mut BlockContext<'_>) {
+    let BlockContext { state, records, secret, parameters, height, now_ms, .. } = ctx;
+    let (now_ms, half_life) = (*now_ms, parameters.half_life_ms);
+    let mut message = Reputation::default();
+    state.subjects.for_each_touched(|key, row| {
+        let Some(row) = row else { return };
+        if !row.published.is_outdated(row.score(now_ms, half_life), now_ms, half_life) {
+            return;
+        }
+        row.published = PublishedScore::new(now_ms, half_life, |at| row.score(at, half_life));
+        let nonce = secret.nonce(Purpose::Record, *height, records.len() as u64);
+        records.extend(outbound::reputation_record(&mut message, key, row, parameters, &nonce.0));
+    });
 }
 
 /// Applies an analyst's verdict to the finding that it names.
@@ -207,7 +215,7 @@ pub(crate) fn apply_verdict(
     analyst: &Producer,
     verdict: ReviewStatus,
 ) -> ItemResult {
-    let conduct: Conduct = ctx.state.get_or_default(&keys::conduct(analyst.id()))?;
+    let conduct: Conduct = ctx.state.get_or_default(&analyst.conduct_key)?;
     if conduct.quarantined != 0 {
         return Ok(Code::ProducerQuarantined);
     }
@@ -215,8 +223,8 @@ pub(crate) fn apply_verdict(
         return Ok(Code::VerdictResource);
     };
     let scope = score_scope(ctx, analyst)?;
-    let key = keys::score(scope.as_str(), input.subject);
-    let mut record: ScoreRow = ctx.state.get_or_default(&key)?;
+    let place = ctx.state.place::<ScoreRow>(&keys::score(scope.as_str(), input.subject))?;
+    let mut record = ctx.state.subjects.at(place).cloned().unwrap_or_default();
     let Some(position) = record.find(event) else {
         return Ok(if record.folded { Code::VerdictTooOld } else { Code::VerdictUnknown });
     };
@@ -238,7 +246,7 @@ pub(crate) fn apply_verdict(
         verdict: verdict.into(),
     }));
     update_automatic_rule(ctx, &scope, input.subject, &mut record, None)?;
-    ctx.state.put(key, record)?;
+    ctx.state.subjects.touch(place, record);
     Ok(Code::EventApplied)
 }
 

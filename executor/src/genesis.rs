@@ -84,14 +84,14 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
     }
     access::put_first(&mut state, &genesis.principals)?;
     policy_change::put_first(&mut state)?;
-    Ok(state.writes().0)
+    Ok(state.writes(1).0)
 }
 
 /// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
 /// number that the executor reads.
 const UNCHANGED: [Space; 26] = [
     Space::Parameters,
-    Space::Bundles,
+    Space::KeyLists,
     Space::Conduct,
     Space::Streams,
     Space::Chunks,
@@ -152,7 +152,7 @@ fn candidate(key: &RegisteredKey) -> Candidate {
         role: key.role,
         tenant: key.tenant.clone(),
         subject: key.subject.clone(),
-        bundle: key.bundle.clone(),
+        key_list: key.key_list.clone(),
         types: key.types.clone(),
         demand: key.demand,
         standing_bp: key.standing_bp,

@@ -6,7 +6,7 @@
 use cybermesh_proto::audit::{AuditEntry, GovernanceChange};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, Role};
-use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -16,7 +16,7 @@ use cybermesh_proto::{Code, Digest, Height, Kid};
 use crate::context::{ActionResult, BlockContext, ItemResult};
 use crate::policy::Policy;
 use crate::registry::{self, Candidate};
-use crate::rows::{Bundle, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
+use crate::rows::{KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
 use crate::view::ViewError;
 use crate::{access, agent, members, policy_change};
 
@@ -72,7 +72,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
 fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<bool, ViewError> {
     let administrators = ctx.administrators()?;
     let signers = signed.signers();
-    let known = signers.iter().all(|kid| administrators.keys.iter().any(|bundle| bundle.kid() == *kid));
+    let known = signers.iter().all(|kid| administrators.keys.iter().any(|key_list| key_list.kid() == *kid));
     Ok(known && signers.len() >= signed.threshold(administrators.threshold.into()))
 }
 
@@ -144,8 +144,10 @@ fn audited_changes<'a>(
 
 fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {
     let role = u8::try_from(key.role).ok().and_then(|role| Role::try_from(role).ok());
-    let parts = (role, decode_canonical::<KeyBundle>(&key.bundle).ok(), texts(&key.types));
-    let (Some(role), Some(bundle), Some(types)) = parts else { return Ok(Some(Code::GovernanceKeyUnsound)) };
+    let parts = (role, decode_canonical::<KeyList>(&key.key_list).ok(), texts(&key.types));
+    let (Some(role), Some(key_list), Some(types)) = parts else {
+        return Ok(Some(Code::GovernanceKeyUnsound));
+    };
     let (Some(tenant), Some(subject), Some(groups)) =
         (Text::new(&key.tenant), Text::new(&key.subject), texts(&key.groups))
     else {
@@ -156,13 +158,13 @@ fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {
     let standing_bp = u16::try_from(key.standing_bp).unwrap_or(u16::MAX);
     registry::register(
         ctx,
-        Candidate { role, tenant, subject, bundle, types, demand, standing_bp, reach, groups },
+        Candidate { role, tenant, subject, key_list, types, demand, standing_bp, reach, groups },
     )
 }
 
 fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
-    let bundle = decode_canonical::<KeyBundle>(&key.bundle).ok();
-    let (Some(kid), Some(bundle)) = (kid(&key.kid), bundle) else {
+    let key_list = decode_canonical::<KeyList>(&key.key_list).ok();
+    let (Some(kid), Some(key_list)) = (kid(&key.kid), key_list) else {
         return Ok(Some(Code::GovernanceKeyUnknown));
     };
     // The rows of tickets and agents name their keys, so a successor could do nothing.
@@ -170,12 +172,12 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
         return Ok(Some(Code::GovernanceKeyUnknown));
     };
     let Some(terms) = old.terms.last().cloned() else { return Ok(Some(Code::GovernanceKeyUnknown)) };
-    let new = bundle.kid();
+    let new = key_list.kid();
     let candidate = Candidate {
         role: old.role,
         tenant: old.tenant.clone(),
         subject: old.subject,
-        bundle,
+        key_list,
         types: terms.types,
         demand: terms.demand,
         standing_bp: terms.standing_bp,
@@ -203,11 +205,11 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
     let Some(kid) = kid(&key.kid) else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let Some(mut row) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let has_types = row.role != Role::Producer || !key.types.is_empty();
-    // Only producers may sign with Ed25519 alone. All other keys need a hybrid bundle.
+    // Only producers may sign with Ed25519 alone. All other keys need a hybrid key list.
     let valid = if key.ed25519_only {
         row.role == Role::Producer
     } else {
-        registry::is_hybrid(&ctx.state.get_required::<Bundle>(&keys::by_kid(Space::Bundles, &kid))?.0)
+        registry::is_hybrid(&ctx.state.get_required::<KeyListRow>(&keys::by_kid(Space::KeyLists, &kid))?.0)
     };
     let (Some(types), Some(groups), true) = (texts(&key.types), texts(&key.groups), has_types && valid)
     else {
@@ -253,5 +255,5 @@ fn texts<const BYTES: usize, const MAX: usize>(texts: &[String]) -> Option<List<
 }
 
 const fn demand(ed25519_only: bool) -> Demand {
-    if ed25519_only { Demand::Ed25519 } else { Demand::WholeBundle }
+    if ed25519_only { Demand::Ed25519 } else { Demand::AllKeys }
 }

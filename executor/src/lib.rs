@@ -7,8 +7,9 @@
 //! - No item can abort a block. Only a failing store, a block that does not follow the state, or a bug that
 //!   overfills a field outside of any item causes an error.
 //!
-//! The crate uses no disk, clock, thread, randomness or floating point. The only time is the time in the
-//! block header. Voters verified the items' signatures before the block was decided.
+//! The crate uses no disk, clock, randomness or floating point. The only time is the time in the block header. Voters
+//! verified the items' signatures before the block was decided. Items run on the calling thread; only
+//! [encoding and hashing](chain::Chain::with_threads) may use more.
 //!
 //! ```text
 //! block ─▶ expire rules ─▶ items in order ─▶ scores ─▶ logs ─▶ outbox
@@ -41,7 +42,7 @@
 //!
 //!     let mut parent = initial.parent;
 //!     for (header, batches) in blocks {
-//!         let batches = batches.into_iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>()?;
+//!         let batches = batches.iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>()?;
 //!         let applied = apply(&store, &chain, signatures, &parent, &header, &batches)?;
 //!         // The executor only reads. The caller stores the result before the next block.
 //!         store.apply(header.height, &applied.writes, &applied.tree)?;
@@ -55,9 +56,9 @@
 //!
 //! | modules | purpose |
 //! |---|---|
-//! | [`block`], `decoded`, `context`, [`applied`] | the entry point, with its input, working state and result |
-//! | `event`, [`window`], `marks` | the checks of an event, and replay protection |
-//! | `finding`, [`score`], [`subject`], `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
+//! | [`block`], `decoded`, `context`, `parallel`, [`applied`] | the entry point, with its input, working state, threads and result |
+//! | `transaction`, `event`, [`window`], `marks` | the outcome of each transaction, the checks of an event, and replay protection |
+//! | `finding`, [`score`], `published`, [`subject`], `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
 //! | `rule`, [`winner`], [`protected`] | rules, which of them wins, and the subjects that no rule may deny |
 //! | [`history`] | the changes of rules in a block, and the people behind them |
 //! | `request`, `proposal`, `due` | operators' requests, proposed rules and the limits of automatic ones, expiry |
@@ -68,7 +69,7 @@
 //! | [`redrive`] | retries of rejected events |
 //! | [`log_report`] | the reports of validators about their own audit logs |
 //! | [`outbound`] | outbound records |
-//! | [`rows`], [`parameters`], `numbered`, `state` | the schema of the state, and the write buffer of a block |
+//! | [`rows`], [`parameters`], `numbered`, `flat`, `state` | the schema of the state, and the write buffer of a block |
 //! | [`view`], [`tree`], [`secret`], [`memory`] | the store interface, the Merkle tree, its salts and an in-memory store |
 //! | [`genesis`], [`chain`] | the initial state and the constants of a chain |
 #![cfg_attr(
@@ -97,6 +98,7 @@ mod decoded;
 mod due;
 mod event;
 mod finding;
+mod flat;
 pub mod genesis;
 mod governance;
 pub mod history;
@@ -107,12 +109,14 @@ mod members;
 pub mod memory;
 mod numbered;
 pub mod outbound;
+mod parallel;
 pub mod parameters;
 pub mod policy;
 mod policy_change;
 mod policy_effect;
 mod proposal;
 pub mod protected;
+mod published;
 pub mod reachability;
 pub mod redrive;
 pub mod registry;
@@ -125,6 +129,7 @@ pub mod secret;
 mod state;
 pub mod subject;
 mod subject_expiry;
+mod transaction;
 pub mod tree;
 pub mod view;
 pub mod window;

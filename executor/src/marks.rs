@@ -8,7 +8,7 @@ use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::List;
 
 use crate::context::BlockContext;
-use crate::rows::{GROUP_SEQS, Marks, ProducerId, Stream, keys, read};
+use crate::rows::{GROUP_SEQS, Marks, ProducerId, Stream, USERS_MAX, keys, read};
 use crate::view::{View, ViewError};
 
 /// The number of groups whose marks are stored. These groups cover 65,536 sequence numbers.
@@ -75,8 +75,12 @@ impl StreamMarks<'_> {
             }
             self.prune(ctx, group)?;
         }
-        let Some(mut marks) = self.read(ctx, group)? else { return Ok(()) };
+        let is_newest = group >= newest;
+        let marks =
+            if is_newest { Some(std::mem::take(&mut self.stream.newest)) } else { self.read(ctx, group)? };
+        let Some(mut marks) = marks else { return Ok(()) };
         let mut users = marks.users.into_vec();
+        users.reserve_exact(USERS_MAX.saturating_sub(users.len()));
         if users.len() <= offset {
             users.resize(offset.saturating_add(1), 0);
         }

@@ -4,7 +4,7 @@
 
 use cybermesh_proto::audit::{AuditEntry, Isolation};
 use cybermesh_proto::consensus::{Evidence, Validator, ValidatorSet};
-use cybermesh_proto::keys::{Algorithm, KeyBundle};
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{Code, Epoch, Height, ValidatorIndex};
@@ -151,22 +151,22 @@ pub(crate) fn change_administrators(
     ctx: &mut BlockContext<'_>,
     change: &pb::ChangeAdministrators,
 ) -> ActionResult {
-    let bundles = change.bundles.iter().map(|bytes| decode_canonical::<KeyBundle>(bytes).ok());
-    let Some(bundles) = bundles.collect::<Option<Vec<_>>>() else {
+    let key_lists = change.key_lists.iter().map(|bytes| decode_canonical::<KeyList>(bytes).ok());
+    let Some(key_lists) = key_lists.collect::<Option<Vec<_>>>() else {
         return Ok(Some(Code::GovernanceAdministratorsUnsafe));
     };
-    // Each bundle has exactly two keys, so that the signatures of all administrators fit in one transaction.
-    let hybrid = |one: &KeyBundle| one.keys().len() == 2 && one.key(Algorithm::Ed25519).is_some();
-    let valid = |one: &KeyBundle| hybrid(one) && one.check_for_registration(ctx.signatures).is_ok();
+    // Each key list has exactly two keys, so that the signatures of all administrators fit in one transaction.
+    let hybrid = |one: &KeyList| one.keys().len() == 2 && one.key(Algorithm::Ed25519).is_some();
+    let valid = |one: &KeyList| hybrid(one) && one.check_for_registration(ctx.signatures).is_ok();
     let threshold = u8::try_from(change.threshold).unwrap_or(0);
-    let possible = (1..=bundles.len()).contains(&usize::from(threshold));
-    if !possible || !bundles.iter().all(valid) {
+    let possible = (1..=key_lists.len()).contains(&usize::from(threshold));
+    if !possible || !key_lists.iter().all(valid) {
         return Ok(Some(Code::GovernanceAdministratorsUnsafe));
     }
     let before = ctx.administrators()?;
-    let new = bundles.iter().filter(|bundle| !before.keys.contains(bundle));
+    let new = key_lists.iter().filter(|key_list| !before.keys.contains(key_list));
     let parts: Vec<_> = new.flat_map(parts_of).collect();
-    if any_in_use(&mut ctx.state, &parts)? || !all_distinct(&bundles) {
+    if any_in_use(&mut ctx.state, &parts)? || !all_distinct(&key_lists) {
         return Ok(Some(Code::GovernanceAdministratorsUnsafe));
     }
     let older = administrator_sets(ctx)?;
@@ -176,14 +176,14 @@ pub(crate) fn change_administrators(
     }
     obsolete.iter().try_for_each(|key| ctx.state.delete::<Administrators>(key.clone()))?;
     reserve_parts(&mut ctx.state, ctx.height, &parts)?;
-    let keys = List::new(bundles).ok_or(ViewError::Bound("the administrators"))?;
+    let keys = List::new(key_lists).ok_or(ViewError::Bound("the administrators"))?;
     ctx.state.put(keys::administrators(ctx.height), Administrators { threshold, keys })?;
     Ok(None)
 }
 
-/// Returns whether no public key occurs twice in the bundles.
-fn all_distinct(bundles: &[KeyBundle]) -> bool {
-    let mut parts: Vec<_> = bundles.iter().flat_map(parts_of).collect();
+/// Returns whether no public key occurs twice in the key lists.
+fn all_distinct(key_lists: &[KeyList]) -> bool {
+    let mut parts: Vec<_> = key_lists.iter().flat_map(parts_of).collect();
     let all = parts.len();
     parts.sort();
     parts.dedup();

@@ -1,31 +1,36 @@
 //! Builds the outbound records of a block and assigns their partitions and gapless sequence numbers.
 //!
-//! Each record is a leaf of the block's outbox tree. A record about an item is stored as a reference, and
-//! [`leaf_of_item`] rebuilds it from the item and its outcome. An event's bytes are therefore stored only
-//! once.
+//! Each record is a leaf of the block's outbox tree. A record about an event is stored as a reference, and
+//! [`OutboundRow::leaf`] rebuilds it from the event and its outcome. An event's bytes and its bundle's signatures are
+//! therefore stored only once.
 
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::consensus::{Item, Outbox, OutboxHeads, TopicHeads};
+use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, root_of};
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::DELETED;
 use cybermesh_proto::wire::{List, encode_canonical};
-use cybermesh_proto::{Code, Count, DecisionHash, Epoch, Height, ItemId};
+use cybermesh_proto::{Code, Count, DecisionHash, Digest, Epoch, ItemId};
 
 use crate::applied::{OutboundBody, OutboundRow};
 use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
-use crate::context::{BlockContext, PendingRecord};
-use crate::decoded::DecodedEvent;
+use crate::context::{BlockContext, PendingRecord, RecordKey};
+use crate::decoded::{DecodedEvent, subject_of};
+use crate::parallel;
+use crate::parameters::Parameters;
 use crate::rows::{AgentRow, Heads, Logs, RuleRow, Space, keys};
 use crate::score::ScoreRow;
-use crate::secret::{Purpose, Secret};
 use crate::state::State;
 use crate::subject::Subject;
 use crate::view::{View, ViewError};
 
 use prost::Message as _;
+
+/// The protobuf header of a leaf's last field, `event`, with the 32 bytes of an id.
+const EVENT_ID_HEADER: [u8; 2] = [(6 << 3) | 2, 32];
 
 /// The topic's name.
 #[must_use]
@@ -45,86 +50,146 @@ pub fn partition(key: &[u8], partitions: u32) -> u32 {
     head.checked_rem(partitions.into()).and_then(|rest| u32::try_from(rest).ok()).unwrap_or_default()
 }
 
-/// Returns the key and value of the record about an event or a redrive.
+/// Returns the leaf about a transaction's event, like [`leaf_of_event`].
 #[must_use]
-pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -> Option<(Vec<u8>, Vec<u8>)> {
-    leaf_of_event(topic, &DecodedEvent::new(item.event()?), outcome, decided_at_ms)
+pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -> Option<pb::Leaf> {
+    leaf_of_event(topic, &item.event()?, outcome, decided_at_ms)
 }
 
-/// Returns the key and value of the record about an event.
-pub(crate) fn leaf_of_event(
-    topic: u16,
-    decoded: &DecodedEvent,
-    outcome: u16,
-    decided_at_ms: u64,
-) -> Option<(Vec<u8>, Vec<u8>)> {
-    let DecodedEvent { signed, id, subject } = decoded;
+/// Returns the leaf about an event, without its partition, its number and the message of a denial.
+#[must_use]
+pub fn leaf_of_event(topic: u16, event: &SignedEvent, outcome: u16, decided_at_ms: u64) -> Option<pb::Leaf> {
+    let body = OutboundBody::Item { index: 0, message: String::new() };
+    OutboundRow { topic, partition: 0, seq: 0, leaf_hash: Digest::ZERO, body }.leaf(
+        event,
+        outcome,
+        decided_at_ms,
+    )
+}
+
+impl OutboundRow {
+    /// Rebuilds the leaf from the event of the transaction to which the row refers. Returns `None` for an inline row.
+    #[must_use]
+    pub fn leaf(&self, signed: &SignedEvent, outcome: u16, decided_at_ms: u64) -> Option<pb::Leaf> {
+        let OutboundBody::Item { message, .. } = &self.body else { return None };
+        let subject = subject_of(signed);
+        let code = Code::from_number(outcome)?;
+        let mut writer = LeafWriter::default();
+        writer.write(self, DecodedEvent { signed, subject: subject.as_ref() }, code, decided_at_ms, message);
+        if has_event(self, code) {
+            writer.leaf.event = signed.event_bytes().to_vec().into();
+        }
+        Some(writer.leaf)
+    }
+}
+
+/// Returns whether a row's leaf has the field `event`.
+fn has_event(row: &OutboundRow, code: Code) -> bool {
+    row.topic == Topic::Events as u16 && is_applied(code)
+}
+
+/// Builds leaves about events. Each leaf reuses the buffers of the previous one.
+#[derive(Default)]
+struct LeafWriter {
+    leaf: pb::Leaf,
+    record: pb::EventRecord,
+    encoded: Vec<u8>,
+}
+
+impl LeafWriter {
+    /// Fills all fields of the leaf but `event`.
+    fn write(&mut self, row: &OutboundRow, event: DecodedEvent<'_>, code: Code, at_ms: u64, message: &str) {
+        let Self { leaf, record, .. } = self;
+        name(row.topic).clone_into(&mut leaf.topic);
+        (leaf.partition, leaf.seq) = (row.partition, row.seq);
+        key_of_event(event).as_slice().clone_into(&mut leaf.key);
+        leaf.value.clear();
+        let id = || event.signed.id().0.as_bytes().to_vec();
+        let outcome = code.number().into();
+        if row.topic == Topic::Events as u16 {
+            fill_event_record(record, event, code, at_ms);
+            record.encode_raw(&mut leaf.value);
+        } else if row.topic == Topic::Dlq as u16 {
+            let original = event.signed.encode();
+            pb::DeadLetter {
+                event_id: id(),
+                outcome,
+                decided_at_ms: at_ms,
+                original,
+                message: message.into(),
+            }
+            .encode_raw(&mut leaf.value);
+        } else {
+            pb::EvidenceRecord {
+                item_id: id(),
+                outcome,
+                item: event.signed.encode(),
+                validator: String::new(),
+            }
+            .encode_raw(&mut leaf.value);
+        }
+    }
+
+    /// Returns what [`outbox_leaf_hash`](cybermesh_proto::message::outbox_leaf_hash) returns for a row's leaf, without a
+    /// pass over the payload.
+    fn hash(&mut self, row: &OutboundRow, events: &EventAt<'_, '_>, now_ms: u64) -> Option<Digest> {
+        let (index, message) = match &row.body {
+            OutboundBody::Inline(leaf) => return Some(leaf_hash(leaf)),
+            OutboundBody::Item { index, message } => (*index, message),
+        };
+        let (event, code) = events(index)?;
+        self.write(row, event, code, now_ms, message);
+        self.encoded.clear();
+        self.leaf.encode_raw(&mut self.encoded);
+        if has_event(row, code) {
+            self.encoded.extend_from_slice(&EVENT_ID_HEADER);
+            self.encoded.extend_from_slice(event.signed.id().0.as_bytes());
+        }
+        Some(leaf_hash(&self.encoded))
+    }
+}
+
+fn fill_event_record(record: &mut pb::EventRecord, decoded: DecodedEvent<'_>, code: Code, at_ms: u64) {
+    let DecodedEvent { signed, subject } = decoded;
+    signed.id().0.as_bytes().as_slice().clone_into(&mut record.event_id);
+    signed.nonce().as_slice().clone_into(&mut record.nonce);
+    (record.outcome, record.decided_at_ms) = (code.number().into(), at_ms);
+    match subject {
+        Some(Subject { kind, value }) if is_applied(code) => {
+            fill_subject(&mut record.subject, kind.as_str(), value.as_str());
+        }
+        _ => record.subject = None,
+    }
     let event = signed.event();
-    let entity = subject.as_ref().map_or(event.entity_value.as_str(), |subject| subject.value.as_str());
-    let key = key(&event.tenant, entity);
-    let event_id = id.0.as_bytes().to_vec();
-    let outcome_number = u32::from(outcome);
-    let applied = is_applied(Code::from_number(outcome)?);
-    let value = if topic == Topic::Events as u16 {
-        let signed_event = if applied { signed.received().to_vec() } else { Vec::new() };
-        let subject = subject.as_ref().filter(|_| applied).map(subject_message);
-        let mut nonce = Vec::new();
-        if !applied {
-            nonce.extend(Secret::of_signature(signed.signature()).nonce(Purpose::Record, Height::ZERO, 0).0);
-        }
-        let mark = signed.migrated().filter(|_| applied);
-        pb::EventRecord {
-            event_id,
-            outcome: outcome_number,
-            decided_at_ms,
-            signed_event,
-            subject,
-            nonce,
-            migration: mark.map(|_| pb::Migration {
-                schema_version: event.schema_version,
-                labels: event.labels.clone(),
-                payload: event.payload.to_vec(),
-            }),
-            migrated_by: mark.map(|mark| mark.operator.0.as_bytes().to_vec()).unwrap_or_default(),
-        }
-        .encode_to_vec()
-    } else if topic == Topic::Dlq as u16 {
-        let original = signed.received().to_vec();
-        pb::DeadLetter { event_id, outcome: outcome_number, decided_at_ms, original, message: String::new() }
-            .encode_to_vec()
-    } else {
-        let item_id = event_id;
-        let item = signed.received().to_vec();
-        let validator = String::new();
-        pb::EvidenceRecord { item_id, outcome: outcome_number, item, validator }.encode_to_vec()
-    };
-    Some((key, value))
+    let mark = signed.migrated().filter(|_| is_applied(code));
+    record.migration = mark.map(|_| pb::Migration {
+        schema_version: event.schema_version,
+        labels: event.labels.clone(),
+        payload: event.payload.to_vec(),
+    });
+    record.migrated_by = mark.map(|mark| mark.operator.0.as_bytes().to_vec()).unwrap_or_default();
+}
+
+fn fill_subject(field: &mut Option<pb::Subject>, kind: &str, value: &str) {
+    let subject = field.get_or_insert_default();
+    kind.clone_into(&mut subject.kind);
+    value.clone_into(&mut subject.value);
 }
 
 fn is_applied(code: Code) -> bool {
     matches!(code, Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied)
 }
 
-fn key(tenant: &str, entity: &str) -> Vec<u8> {
-    [tenant.as_bytes(), &[0], entity.as_bytes()].concat()
+fn key(tenant: &str, entity: &str) -> RecordKey {
+    let mut key = RecordKey::from_slice(tenant.as_bytes());
+    key.push(0);
+    key.extend_from_slice(entity.as_bytes());
+    key
 }
 
-fn subject_message(subject: &Subject) -> pb::Subject {
-    pb::Subject { kind: subject.kind.as_str().into(), value: subject.value.as_str().into() }
-}
-
-/// Queues the dead letter of an event that a policy denies.
-pub(crate) fn emit_denial(ctx: &mut BlockContext<'_>, decoded: &DecodedEvent, message: String) {
-    let DecodedEvent { signed, id, subject } = decoded;
-    let record = pb::DeadLetter {
-        event_id: id.0.as_bytes().to_vec(),
-        outcome: Code::PolicyDenied.number().into(),
-        decided_at_ms: ctx.now_ms,
-        original: signed.received().to_vec(),
-        message,
-    };
-    let key = key(&signed.event().tenant, subject.as_ref().map_or("", |subject| subject.value.as_str()));
-    ctx.records.push(PendingRecord::Inline { topic: Topic::Dlq, key, value: record.encode_to_vec() });
+fn key_of_event(DecodedEvent { signed, subject }: DecodedEvent<'_>) -> RecordKey {
+    let event = signed.event();
+    key(&event.tenant, subject.map_or(event.entity_value.as_str(), |subject| subject.value.as_str()))
 }
 
 /// Queues the record of a validator's proven offense.
@@ -144,7 +209,10 @@ pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8],
 pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Option<&str>) {
     let reason = String::from_utf8_lossy(row.reason.as_slice()).into_owned();
     let record = pb::PolicyRule {
-        subject: Some(subject_message(&row.subject)),
+        subject: Some(pb::Subject {
+            kind: row.subject.kind.as_str().into(),
+            value: row.subject.value.as_str().into(),
+        }),
         action: u8::from(row.action).into(),
         scope: row.scope.as_str().into(),
         origin: u8::from(row.origin).into(),
@@ -184,30 +252,37 @@ pub(crate) fn emit_agent(ctx: &mut BlockContext<'_>, agent: &AgentRow, from: Rea
     ctx.records.push(PendingRecord::Inline { topic: Topic::Agents, key, value: record.encode_to_vec() });
 }
 
-/// Queues a record with a subject's current score and its projected decay.
-pub(crate) fn emit_reputation(ctx: &mut BlockContext<'_>, scope: &str, subject: &Subject, record: &ScoreRow) {
-    let now = ctx.now_ms;
-    let half_life = ctx.parameters.half_life_ms;
-    let record = pb::Reputation {
-        subject: Some(subject_message(subject)),
-        score_bp: record.score(now, half_life).into(),
-        at_ms: now,
-        corroboration: record.corroboration(now, half_life, ctx.parameters.corroboration_floor).points,
-        contributions: u32::try_from(record.contributions.len()).unwrap_or(u32::MAX),
-        half_life_ms: half_life,
-        fading_bp: record.published.scores.iter().skip(1).map(|score| u32::from(*score)).collect(),
-        scope: scope.into(),
-        nonce: ctx.record_nonce(),
-    };
-    let key = key(scope, subject.value.as_str());
-    let value = record.encode_to_vec();
-    ctx.records.push(PendingRecord::Inline { topic: Topic::Reputation, key, value });
+/// Returns the record with a newly published score and its projected decay. `message` only lends its buffers.
+pub(crate) fn reputation_record(
+    message: &mut pb::Reputation,
+    row_key: &[u8],
+    row: &ScoreRow,
+    parameters: &Parameters,
+    nonce: &[u8],
+) -> Option<PendingRecord> {
+    let [scope, kind, value] = keys::parts_of_score(row_key)?;
+    let peaks = row.peaks(row.published.at_ms, parameters.half_life_ms);
+    fill_subject(&mut message.subject, kind, value);
+    message.score_bp = peaks.score().into();
+    message.at_ms = row.published.at_ms;
+    message.corroboration = peaks.support(parameters.corroboration_floor).points;
+    message.contributions = u32::try_from(row.contributions.len()).unwrap_or(u32::MAX);
+    message.half_life_ms = parameters.half_life_ms;
+    message.fading_bp.clear();
+    message.fading_bp.extend(row.published.scores.iter().skip(1).map(|score| u32::from(*score)));
+    scope.clone_into(&mut message.scope);
+    nonce.clone_into(&mut message.nonce);
+    Some(PendingRecord::Inline {
+        topic: Topic::Reputation,
+        key: key(scope, value),
+        value: message.encode_to_vec(),
+    })
 }
 
 /// Returns the outbound record for an audit leaf.
 pub(crate) fn audit_record(index: u64, leaf: &[u8]) -> PendingRecord {
     let value = pb::AuditRecord { index, leaf: leaf.to_vec() }.encode_to_vec();
-    PendingRecord::Inline { topic: Topic::Audit, key: vec![0], value }
+    PendingRecord::Inline { topic: Topic::Audit, key: key("", ""), value }
 }
 
 /// The outbound leaves of a block, numbered.
@@ -217,41 +292,71 @@ pub(crate) struct NumberedLeaves {
     pub(crate) heads: OutboxHeads,
 }
 
-/// Assigns each record its partition and sequence number, and computes the outbox root.
+/// Returns the event and the outcome of the transaction at an index of the block.
+pub(crate) type EventAt<'f, 'e> = dyn Fn(u32) -> Option<(DecodedEvent<'e>, Code)> + Sync + 'f;
+
+/// Assigns each of the block's records its partition and sequence number, and computes the outbox root.
 pub(crate) fn number_leaves(
-    chain: &Chain,
-    state: &mut State<'_>,
-    epoch: Epoch,
+    ctx: &mut BlockContext<'_>,
     parent: DecisionHash,
-    records: Vec<PendingRecord>,
-    item_leaf: impl Fn(Topic, u32) -> Option<(Vec<u8>, Vec<u8>)>,
+    events: &EventAt<'_, '_>,
 ) -> Result<NumberedLeaves, ViewError> {
-    let mut heads = read_heads(chain, state)?;
-    let mut rows = Vec::with_capacity(records.len());
-    for one in records {
-        let lost = || ViewError::Fault("an outbound record refers to an unknown item or partition".into());
-        let (topic, key, value, body) = match one {
-            PendingRecord::Inline { topic, key, value } => (topic, key, value, None),
-            PendingRecord::Item { topic, index } => {
-                let (key, value) = item_leaf(topic, index).ok_or_else(lost)?;
-                (topic, key, value, Some(OutboundBody::Item { index }))
-            }
-        };
-        let topic = topic as u16;
-        let partition = partition(&key, chain.partitions(topic));
-        let seq = next_seq(&mut heads, topic, partition).ok_or_else(lost)?;
-        let leaf = pb::Leaf { topic: name(topic).into(), partition, seq, key, value }.encode_to_vec();
-        let leaf_hash = leaf_hash(&leaf);
-        let body = body.unwrap_or(OutboundBody::Inline(leaf));
-        rows.push(OutboundRow { topic, partition, seq, leaf_hash, body });
+    let (chain, epoch, now_ms) = (ctx.chain, ctx.epoch, ctx.now_ms);
+    let lost = || ViewError::Fault("an outbound record refers to an unknown item or partition".into());
+    let mut heads = read_heads(chain, &mut ctx.state)?;
+    let mut rows = Vec::with_capacity(ctx.records.len());
+    let mut leaf = pb::Leaf::default();
+    for record in std::mem::take(&mut ctx.records) {
+        rows.push(number(chain, &mut heads, record, events, &mut leaf).ok_or_else(lost)?);
     }
-    write_heads(state, &heads)?;
-    let (commits, previous) = advance_commits(state, parent, !rows.is_empty())?;
-    let hashes: Vec<_> = rows.iter().map(|row| row.leaf_hash).collect();
+    let hashes = parallel::map(chain.threads, &rows, &|rows| {
+        let mut writer = LeafWriter::default();
+        rows.iter().map(|row| writer.hash(row, events, now_ms)).collect()
+    });
+    let hashes: Vec<_> = hashes.into_iter().collect::<Option<_>>().ok_or_else(lost)?;
+    for (row, hash) in rows.iter_mut().zip(&hashes) {
+        row.leaf_hash = *hash;
+    }
+    write_heads(&mut ctx.state, &heads)?;
+    let (commits, previous) = advance_commits(&mut ctx.state, parent, !rows.is_empty())?;
     let count = Count::new(u64::try_from(rows.len()).unwrap_or(u64::MAX));
     let heads = all_heads(&heads, commits, epoch)?;
     let outbox = Outbox { count, root: root_of(&hashes), heads_hash: heads.hash(), previous };
     Ok(NumberedLeaves { rows, outbox, heads })
+}
+
+/// Returns the row of a record, still without its hash. `leaf` only lends its buffers.
+fn number(
+    chain: &Chain,
+    heads: &mut TopicSeqs,
+    record: PendingRecord,
+    events: &EventAt<'_, '_>,
+    leaf: &mut pb::Leaf,
+) -> Option<OutboundRow> {
+    let mut next = |topic: Topic, key: &[u8]| {
+        let partition = partition(key, chain.partitions(topic as u16));
+        Some((topic as u16, partition, next_seq(heads, topic as u16, partition)?))
+    };
+    let (topic, index, message) = match record {
+        PendingRecord::Item { topic, index } => (topic, index, String::new()),
+        PendingRecord::Denial { index, message } => (Topic::Dlq, index, message),
+        PendingRecord::Inline { topic, key, value } => {
+            let (topic, partition, seq) = next(topic, &key)?;
+            name(topic).clone_into(&mut leaf.topic);
+            key.as_slice().clone_into(&mut leaf.key);
+            (leaf.partition, leaf.seq, leaf.value) = (partition, seq, value);
+            let body = OutboundBody::Inline(leaf.encode_to_vec());
+            return Some(OutboundRow { topic, partition, seq, leaf_hash: Digest::ZERO, body });
+        }
+    };
+    let (topic, partition, seq) = next(topic, &key_of_event(events(index)?.0))?;
+    Some(OutboundRow {
+        topic,
+        partition,
+        seq,
+        leaf_hash: Digest::ZERO,
+        body: OutboundBody::Item { index, message },
+    })
 }
 
 /// Returns the newest sequence number of every partition. A decision's `heads_hash` covers these heads.

@@ -39,7 +39,7 @@ pub(crate) fn charge(
     tenant: &str,
     facts: &Facts<'_>,
     kid: Kid,
-    bytes: u64,
+    bytes: impl Fn() -> u64,
 ) -> Result<(), ViewError> {
     let now_ms = ctx.now_ms;
     for (account, quota) in ctx.in_force(tenant)?.quotas(facts, kid) {
@@ -49,7 +49,7 @@ pub(crate) fn charge(
         let key = keys::usage(tenant, &account);
         let stored = ctx.state.get::<Usage>(&key)?.map_or((None, None), |usage| (usage.events, usage.bytes));
         let events = quota.events.map(|rate| Meter::of(rate, stored.0).charged(1, now_ms));
-        let bytes = quota.bytes.map(|rate| Meter::of(rate, stored.1).charged(bytes, now_ms));
+        let bytes = quota.bytes.map(|rate| Meter::of(rate, stored.1).charged(bytes(), now_ms));
         ctx.state.put(key, Usage { account, events, bytes })?;
     }
     Ok(())
@@ -133,12 +133,12 @@ fn count_event(
     facts: &Facts<'_>,
     matches: &[Match<'_>],
 ) -> Result<(), ViewError> {
-    let key = keys::score(producer.tenant.as_str(), input.subject);
-    let mut row: ScoreRow = ctx.state.get_or_default(&key)?;
+    let place = ctx.state.place::<ScoreRow>(&keys::inline_score(producer.tenant.as_str(), input.subject))?;
     let at_ms = input.signed.event().created_at_ms.min(ctx.now_ms);
-    if matches.is_empty() || at_ms < row.counts_from_ms {
+    if matches.is_empty() || ctx.state.subjects.at(place).is_some_and(|row| at_ms < row.counts_from_ms) {
         return Ok(());
     }
+    let mut row = ctx.state.subjects.take(place).unwrap_or_default();
     let is_current = |counter: &&Counter| {
         in_force.policies.iter().any(|running| running.counter_id(counter.id.rule) == counter.id)
     };
@@ -184,8 +184,7 @@ fn count_event(
         offended.map(|counter| counter.until_ms.saturating_add(MEMORY_MS)).chain(windows).fold(0, u64::max);
     let lifetime_ms = ctx.parameters.half_life_ms.saturating_mul(HALVINGS_MAX);
     row.keep_from(ctx.now_ms.max(needed_ms.saturating_sub(lifetime_ms)));
-    ctx.touched.insert((producer.tenant.clone(), input.subject.clone()));
-    ctx.state.put(key, ScoreRow { counters: counters.into(), ..row })?;
+    ctx.state.subjects.touch(place, ScoreRow { counters: counters.into(), ..row });
     offences
         .into_iter()
         .try_for_each(|(found, trigger, offence)| act(ctx, input, producer, found, trigger, offence))

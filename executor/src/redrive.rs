@@ -19,8 +19,8 @@ use cybermesh_proto::{Class, Code, Digest, Height, Kid};
 
 use crate::chain::Topic;
 use crate::context::{BlockContext, ItemResult, PendingRecord};
-use crate::decoded::DecodedEvent;
-use crate::event;
+use crate::decoded::{DecodedEvent, subject_of};
+use crate::event::{self, Sender};
 use crate::registry::active_key_at;
 use crate::rows::{CHUNK_SEQS, KeyRow, ProducerId, RecentRoots, Redriven, Space, keys};
 use crate::tree::Tree;
@@ -86,18 +86,21 @@ fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool, V
     if origin.event().r#type.starts_with("Rule.") {
         return Ok(false);
     }
-    let Ok(producer) = event::authorize_producer(ctx, origin)? else { return Ok(false) };
+    let sender = Sender::look_up(ctx, origin)?;
+    let Ok(Sender { producer, .. }) = event::authorize(sender.as_ref(), origin) else { return Ok(false) };
     // Reading the view is enough: a key registered in this block has no earlier event to redrive.
     let Some(known) = active_key_at(ctx.state.view, &producer.kid, ctx.height)? else { return Ok(false) };
     let size = origin.size().max(signed.event().size());
     if size > usize::try_from(ctx.chain.limits.event_bytes).unwrap_or(usize::MAX) {
         return Ok(false);
     }
-    let signer = Signer { bundle: &known.bundle, demand: producer.demand };
-    if origin.clone().verify(signer, ctx.signatures).is_err() {
+    let signer = Signer { key_list: &known.key_list, demand: producer.demand };
+    if origin.verify(signer, ctx.signatures).is_err() {
         return Ok(false);
     }
-    let (code, _) = event::apply_effect(ctx, &DecodedEvent::new(signed.event().clone()), &producer)?;
+    let subject = subject_of(origin);
+    let retried = DecodedEvent { signed: signed.event(), subject: subject.as_ref() };
+    let (code, _) = event::apply_effect(ctx, retried, producer)?;
     Ok(matches!(code, Code::EventApplied | Code::EventAppliedLate))
 }
 
@@ -138,7 +141,7 @@ fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &R
         return false;
     };
     let same = matches!(&leaf.item, Item::Event(bytes)
-        if SignedEvent::decode(bytes.as_slice()).is_ok_and(|event| event.id() == origin.id()));
+        if SignedEvent::decode_in_leaf(&bytes.share()).is_ok_and(|event| event.id() == origin.id()));
     let index = leaf.index.get();
     let tx = &decision.tx;
     let in_block = verify_inclusion(&leaf.hash(), index, tx.size.get(), &tx_path, &tx.root).is_ok();

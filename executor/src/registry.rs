@@ -3,13 +3,13 @@
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, Role};
-use cybermesh_proto::keys::{Algorithm, KeyBundle, SignatureCheck};
+use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid};
 
 use crate::context::BlockContext;
 use crate::rows::{
-    Bundle, Conduct, Groups, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
+    Conduct, Groups, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
 };
 use crate::state::State;
 use crate::view::{View, ViewError};
@@ -26,7 +26,7 @@ pub struct ActiveKey {
     /// The key's permissions.
     pub terms: Terms,
     /// The public keys.
-    pub bundle: KeyBundle,
+    pub key_list: KeyList,
 }
 
 /// Returns a key as it was registered after `height`. The view may be of that height or of a later height.
@@ -35,14 +35,14 @@ pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Optio
         return Ok(None);
     };
     let Some(terms) = row.at(height).cloned() else { return Ok(None) };
-    let bundle = crate::rows::read::<Bundle>(view, &keys::by_kid(Space::Bundles, kid))?;
-    let missing = || ViewError::Fault(format!("the key {kid} has no bundle"));
+    let key_list = crate::rows::read::<KeyListRow>(view, &keys::by_kid(Space::KeyLists, kid))?;
+    let missing = || ViewError::Fault(format!("the key {kid} has no key list"));
     Ok(Some(ActiveKey {
         role: row.role,
         tenant: row.tenant,
         owner: row.subject,
         terms,
-        bundle: bundle.ok_or_else(missing)?.0,
+        key_list: key_list.ok_or_else(missing)?.0,
     }))
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Candidate {
     pub(crate) role: Role,
     pub(crate) tenant: Text<64>,
     pub(crate) subject: Text<64>,
-    pub(crate) bundle: KeyBundle,
+    pub(crate) key_list: KeyList,
     pub(crate) types: List<Text<256>, 64>,
     pub(crate) demand: Demand,
     pub(crate) standing_bp: u16,
@@ -69,7 +69,7 @@ pub(crate) fn register(ctx: &mut BlockContext<'_>, key: Candidate) -> Result<Opt
     if !is_valid(&key, ctx.signatures) {
         return Ok(Some(Code::GovernanceKeyUnsound));
     }
-    if any_in_use(&mut ctx.state, &parts_of(&key.bundle))? {
+    if any_in_use(&mut ctx.state, &parts_of(&key.key_list))? {
         return Ok(Some(Code::GovernanceKeyExists));
     }
     put(&mut ctx.state, ctx.height, key)?;
@@ -78,7 +78,7 @@ pub(crate) fn register(ctx: &mut BlockContext<'_>, key: Candidate) -> Result<Opt
 
 /// Writes the rows of a key that has already been validated.
 pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Result<(), ViewError> {
-    let kid = key.bundle.kid();
+    let kid = key.key_list.kid();
     let terms = Terms {
         from: height,
         types: key.types,
@@ -90,9 +90,9 @@ pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Resu
     let terms = List::from([terms]);
     add_tenant(state, &key.tenant)?;
     let row = KeyRow { role: key.role, tenant: key.tenant, subject: key.subject, terms, end: None };
-    reserve_parts(state, height, &parts_of(&key.bundle))?;
+    reserve_parts(state, height, &parts_of(&key.key_list))?;
     state.put(keys::by_kid(Space::Keys, &kid), row)?;
-    state.put(keys::by_kid(Space::Bundles, &kid), Bundle(key.bundle))
+    state.put(keys::by_kid(Space::KeyLists, &kid), KeyListRow(key.key_list))
 }
 
 /// Makes a tenant known, unless it is known already.
@@ -132,24 +132,24 @@ pub(crate) fn inherit_conduct(
     }
 }
 
-/// Returns whether the bundle has no weak key and includes a post-quantum key. Only producers may be exempt
+/// Returns whether the key list has no weak key and includes a post-quantum key. Only producers may be exempt
 /// from the post-quantum key.
 pub(crate) fn is_valid(key: &Candidate, signatures: &dyn SignatureCheck) -> bool {
     let enough = match key.demand {
-        Demand::WholeBundle => is_hybrid(&key.bundle),
+        Demand::AllKeys => is_hybrid(&key.key_list),
         Demand::Ed25519 => key.role == Role::Producer,
     };
-    enough && key.bundle.check_for_registration(signatures).is_ok()
+    enough && key.key_list.check_for_registration(signatures).is_ok()
 }
 
-/// Returns whether a bundle includes a post-quantum key.
-pub(crate) fn is_hybrid(bundle: &KeyBundle) -> bool {
-    bundle.keys().iter().any(|one| one.algorithm != Algorithm::Ed25519)
+/// Returns whether a key list includes a post-quantum key.
+pub(crate) fn is_hybrid(key_list: &KeyList) -> bool {
+    key_list.keys().iter().any(|one| one.algorithm != Algorithm::Ed25519)
 }
 
-/// Returns the row keys that reserve a bundle's public keys.
-pub(crate) fn parts_of(bundle: &KeyBundle) -> Vec<Vec<u8>> {
-    bundle.keys().iter().map(|one| keys::key_part(one.algorithm, one.key.as_slice())).collect()
+/// Returns the row keys that reserve a key list's public keys.
+pub(crate) fn parts_of(key_list: &KeyList) -> Vec<Vec<u8>> {
+    key_list.keys().iter().map(|one| keys::key_part(one.algorithm, one.key.as_slice())).collect()
 }
 
 /// Returns the row keys that reserve a validator's public keys.

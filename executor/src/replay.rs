@@ -3,8 +3,6 @@
 //! A replay uses the code of a block, but starts without scores and rules, and builds no tree and no log. It checks no
 //! signature and no sequence number, so the caller passes each decided event once.
 
-use std::sync::Arc;
-
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
@@ -15,7 +13,7 @@ use prost::Message as _;
 
 use crate::chain::{Chain, Topic};
 use crate::context::{BlockContext, PendingRecord, Producer};
-use crate::decoded::DecodedEvent;
+use crate::decoded::{DecodedEvent, subject_of};
 use crate::parameters::Parameters;
 use crate::policy::PolicyId;
 use crate::rows::{Activity, KeyRow, Policies, Space, keys};
@@ -68,7 +66,6 @@ impl<'a> Replay<'a> {
         ctx.height = height;
         ctx.now_ms = ctx.now_ms.max(time_ms);
         ctx.state.begin();
-        ctx.touched.clear();
         ctx.left_out.clear();
         due::run(ctx)
     }
@@ -80,15 +77,16 @@ impl<'a> Replay<'a> {
 
     /// Applies an event in the current block. Returns its outcome, and the message if a policy denies it. A key acts
     /// with its terms of that height, or with the oldest terms that its row still has.
-    pub fn event(&mut self, signed: Arc<SignedEvent>) -> Result<(Code, Option<String>), ViewError> {
+    pub fn event(&mut self, signed: &SignedEvent) -> Result<(Code, Option<String>), ViewError> {
         let (kid, height) = (signed.producer(), self.ctx.height);
         let producer = self.ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.and_then(|row| {
             let terms = row.terms.iter().rfind(|terms| terms.from <= height).or(row.terms.first())?;
             Some(Producer::new(kid, row, terms))
         });
         let Some(producer) = producer else { return Ok((Code::AuthnDenyRevoked, None)) };
-        let decoded = DecodedEvent::new(signed);
-        let done = self.ctx.run_atomically(|ctx| event::apply_effect(ctx, &decoded, &producer))?;
+        let subject = subject_of(signed);
+        let decoded = DecodedEvent { signed, subject: subject.as_ref() };
+        let done = self.ctx.run_atomically(|ctx| event::apply_effect(ctx, decoded, &producer))?;
         Ok(done.unwrap_or((Code::ExecutorFault, None)))
     }
 

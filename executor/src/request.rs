@@ -7,7 +7,7 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use cybermesh_proto::scope::{Scope, tenant_of};
-use cybermesh_proto::wire::{Blob, List, Text};
+use cybermesh_proto::wire::{Blob, List};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
 use crate::history::{self, ChangeKind, Person};
@@ -212,15 +212,15 @@ fn lift(
 
 /// Makes a subject's row in `scope` forget the events of `tenant`. The tenant's own row then ignores earlier events.
 fn forget(ctx: &mut BlockContext<'_>, scope: &str, tenant: &str, subject: &Subject) -> Result<(), ViewError> {
-    let key = keys::score(scope, subject);
-    let mut row: ScoreRow = ctx.state.get_or_default(&key)?;
+    let place = ctx.state.place::<ScoreRow>(&keys::score(scope, subject))?;
+    let mut row = ctx.state.subjects.take(place).unwrap_or_default();
     row.forget(tenant, ctx.now_ms);
     // One tenant's lift must not silence the other tenants in the joint score.
     if scope == tenant {
         (row.counts_from_ms, row.residue, row.counters) = (ctx.now_ms, 0, Arc::default());
     }
-    ctx.touched.insert((Text::new(scope).ok_or(ViewError::Bound("a score's scope"))?, subject.clone()));
-    ctx.state.put(key, row)
+    ctx.state.subjects.touch(place, row);
+    Ok(())
 }
 
 /// Checks a request. Returns it with the scope and the action of its rule.

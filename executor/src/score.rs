@@ -14,12 +14,14 @@
 use std::sync::Arc;
 
 use cybermesh_proto::scope::binds;
-use cybermesh_proto::wire::{List, Text, Wire};
-use cybermesh_proto::{Code, ItemId, Kid, Refusal};
-use serde::{Deserialize, Deserializer};
+use cybermesh_proto::wire::{Text, Wire};
+use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::counter::Counter;
+pub use crate::flat::Few;
+use crate::flat::{self, Buffer, Flat, take};
+pub use crate::published::PublishedScore;
 
 /// The maximum number of findings for a subject. The limit fits five findings of a dozen producers in a row
 /// below 10 KiB.
@@ -33,13 +35,9 @@ pub(crate) const BP_SCALE: u64 = 10_000;
 const BP_SCALE_SQUARED: u64 = BP_SCALE * BP_SCALE;
 /// The number of half-lives after which a weight of 10,000 reaches 0.
 pub(crate) const HALVINGS_MAX: u64 = 14;
-/// The width of a score band, in basis points. A consumer's extrapolation is off by less than one band.
-const BAND: u16 = 500;
-/// The maximum length of a published projection. Every score reaches 0 after 14 half-lives.
-const SCORES_MAX: usize = 16;
 
 /// A producer with a finding in this row, as registered at its latest contribution.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Contributor {
     /// The producer's key id.
     pub kid: Kid,
@@ -68,7 +66,7 @@ pub enum ReviewStatus {
 }
 
 /// One finding about the subject.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Contribution {
     /// The producer's index in [`ScoreRow::contributors`].
     pub contributor: u8,
@@ -89,12 +87,12 @@ pub struct ScoreRow {
     pub ages_from_ms: u64,
     /// The scope of the automatic rule that this score holds, if any. Such a score is never deleted.
     pub rule: Option<Text<64>>,
-    /// The contributing producers, sorted by key id. The list rarely changes, so clones of the row share it.
-    #[serde(deserialize_with = "shared")]
-    pub contributors: Arc<Vec<Contributor>>,
+    /// The contributing producers, sorted by key id.
+    #[serde(with = "flat")]
+    pub contributors: Few<Contributor>,
     /// The contributions, in the order in which they were applied.
-    #[serde(deserialize_with = "bounded")]
-    pub contributions: Vec<Contribution>,
+    #[serde(with = "flat")]
+    pub contributions: Few<Contribution>,
     /// The largest weight among the folded contributions.
     pub residue: u16,
     /// The time from which the residue decays.
@@ -127,8 +125,23 @@ pub struct Corroboration {
 #[derive(Clone, Copy, Default)]
 struct Peak {
     weight: u16,
-    event: Option<ItemId>,
+    /// The position of that contribution, unless the weight is 0.
+    position: u8,
     confirmed: bool,
+}
+
+/// The peaks of a row's contributors at one time, from which its score and its corroboration follow.
+pub(crate) struct Peaks<'r> {
+    row: &'r ScoreRow,
+    peaks: [Peak; CONTRIBUTIONS_MAX],
+    residue: u16,
+}
+
+/// A [`Corroboration`] without the list of findings, which only a new rule needs.
+pub(crate) struct Support {
+    pub(crate) points: u32,
+    pub(crate) alone: bool,
+    pub(crate) tenants: Few<Text<64>>,
 }
 
 /// Returns the initial weight of a finding. All values are in basis points.
@@ -143,10 +156,12 @@ pub fn weight(severity_weight: u64, confidence_bp: u64, registered_bp: u64, cond
 /// between.
 #[must_use]
 pub fn decayed(weight: u16, age_ms: u64, half_life_ms: u64) -> u16 {
-    let (Some(halvings), Some(rest)) = (age_ms.checked_div(half_life_ms), age_ms.checked_rem(half_life_ms))
-    else {
-        return 0;
+    // Most findings of a busy subject are young, and need no division here.
+    let (halvings, rest) = match age_ms.checked_sub(half_life_ms) {
+        None => (Some(0), Some(age_ms)),
+        Some(_) => (age_ms.checked_div(half_life_ms), age_ms.checked_rem(half_life_ms)),
     };
+    let (Some(halvings), Some(rest)) = (halvings, rest) else { return 0 };
     if halvings >= HALVINGS_MAX {
         return 0;
     }
@@ -214,35 +229,15 @@ impl ScoreRow {
     /// The score in basis points.
     #[must_use]
     pub fn score(&self, now_ms: u64, half_life_ms: u64) -> u16 {
-        let peaks = self.peaks(now_ms, half_life_ms);
-        let complement =
-            peaks.iter().take(self.contributors.len()).fold(BP_SCALE_SQUARED, |complement, peak| {
-                complement.saturating_mul(BP_SCALE.saturating_sub(peak.weight.into())) / BP_SCALE
-            });
-        let combined = basis_points(BP_SCALE_SQUARED.saturating_sub(complement) / BP_SCALE);
-        combined.max(self.decayed_residue(now_ms, half_life_ms))
+        self.peaks(now_ms, half_life_ms).score()
     }
 
     /// Computes the corroboration from the producers whose decayed weight is at least `floor`.
     #[must_use]
     pub fn corroboration(&self, now_ms: u64, half_life_ms: u64, floor: u64) -> Corroboration {
         let peaks = self.peaks(now_ms, half_life_ms);
-        let mut found = Corroboration { points: 0, alone: false, tenants: Vec::new(), counting: Vec::new() };
-        for (contributor, peak) in self.contributors.iter().zip(peaks) {
-            let Some(event) = peak.event.filter(|_| u64::from(peak.weight) >= floor) else { continue };
-            let first = found.tenants.binary_search(&contributor.tenant);
-            if let Err(position) = first {
-                found.tenants.insert(position, contributor.tenant.clone());
-            }
-            let points = 1_u32.saturating_add(first.is_err().into()).saturating_add(peak.confirmed.into());
-            found.points = found.points.saturating_add(points);
-            found.alone |= contributor.denies_alone;
-            found.counting.push((peak.weight, event, contributor.kid));
-        }
-        found
-            .counting
-            .sort_unstable_by(|(a, event_a, _), (b, event_b, _)| b.cmp(a).then(event_a.cmp(event_b)));
-        found
+        let Support { points, alone, tenants } = peaks.support(floor);
+        Corroboration { points, alone, tenants: tenants.into_vec(), counting: peaks.strongest(floor) }
     }
 
     /// Returns the position of an event's contribution.
@@ -267,11 +262,12 @@ impl ScoreRow {
         decayed(self.residue, now_ms.saturating_sub(self.residue_at_ms), half_life_ms)
     }
 
-    /// Returns the strongest contribution of each contributor, in contributor order.
-    fn peaks(&self, now_ms: u64, half_life_ms: u64) -> [Peak; CONTRIBUTIONS_MAX] {
+    /// Finds the strongest contribution of each contributor.
+    pub(crate) fn peaks(&self, now_ms: u64, half_life_ms: u64) -> Peaks<'_> {
         let mut peaks = [Peak::default(); CONTRIBUTIONS_MAX];
-        for contribution in self.contributions.iter().filter(|one| !one.verdict.refutes()) {
-            let Some(peak) = peaks.get_mut(usize::from(contribution.contributor)) else { continue };
+        for (contribution, position) in self.contributions.iter().zip(0..=u8::MAX) {
+            let peak = peaks.get_mut(usize::from(contribution.contributor));
+            let Some(peak) = peak.filter(|_| !contribution.verdict.refutes()) else { continue };
             peak.confirmed |= contribution.verdict == ReviewStatus::Confirmed;
             // Decay only lowers a weight, so this contribution cannot exceed the peak. Skipping it saves a
             // division.
@@ -280,10 +276,10 @@ impl ScoreRow {
             }
             let left = contribution.decayed_weight(now_ms, half_life_ms);
             if left > peak.weight {
-                (peak.weight, peak.event) = (left, Some(contribution.event));
+                (peak.weight, peak.position) = (left, position);
             }
         }
-        peaks
+        Peaks { row: self, peaks, residue: self.decayed_residue(now_ms, half_life_ms) }
     }
 
     /// Inserts or updates a contributor and returns its index.
@@ -292,15 +288,11 @@ impl ScoreRow {
         let position = found.unwrap_or_else(|position| position);
         // The index fits, because a row has no more contributors than contributions.
         let index = u8::try_from(position).unwrap_or(u8::MAX);
-        if self.contributors.get(position) == Some(&contributor) {
-            return index;
-        }
-        let contributors = Arc::make_mut(&mut self.contributors);
-        if let Some(known) = contributors.get_mut(position).filter(|_| found.is_ok()) {
+        if let Some(known) = self.contributors.get_mut(position).filter(|_| found.is_ok()) {
             *known = contributor;
             return index;
         }
-        contributors.insert(position, contributor);
+        self.contributors.insert(position, contributor);
         for contribution in self.contributions.iter_mut().filter(|one| one.contributor >= index) {
             contribution.contributor = contribution.contributor.saturating_add(1);
         }
@@ -331,11 +323,52 @@ impl ScoreRow {
 
     fn remove_contributor(&mut self, index: u8) {
         if usize::from(index) < self.contributors.len() {
-            Arc::make_mut(&mut self.contributors).remove(index.into());
+            self.contributors.remove(index.into());
         }
         for contribution in self.contributions.iter_mut().filter(|one| one.contributor > index) {
             contribution.contributor = contribution.contributor.saturating_sub(1);
         }
+    }
+}
+
+impl Peaks<'_> {
+    /// Returns the score in basis points.
+    pub(crate) fn score(&self) -> u16 {
+        let peaks = self.peaks.iter().take(self.row.contributors.len());
+        let complement = peaks.fold(BP_SCALE_SQUARED, |complement, peak| {
+            complement.saturating_mul(BP_SCALE.saturating_sub(peak.weight.into())) / BP_SCALE
+        });
+        basis_points(BP_SCALE_SQUARED.saturating_sub(complement) / BP_SCALE).max(self.residue)
+    }
+
+    /// Sums up the producers whose decayed weight is at least `floor`.
+    pub(crate) fn support(&self, floor: u64) -> Support {
+        let mut found = Support { points: 0, alone: false, tenants: Few::new() };
+        for (contributor, peak) in self.counting(floor) {
+            let first = found.tenants.binary_search(&contributor.tenant);
+            if let Err(position) = first {
+                found.tenants.insert(position, contributor.tenant.clone());
+            }
+            let points = 1_u32.saturating_add(first.is_err().into()).saturating_add(peak.confirmed.into());
+            found.points = found.points.saturating_add(points);
+            found.alone |= contributor.denies_alone;
+        }
+        found
+    }
+
+    fn strongest(&self, floor: u64) -> Vec<(u16, ItemId, Kid)> {
+        let mut findings = Vec::with_capacity(self.row.contributors.len());
+        for (contributor, peak) in self.counting(floor) {
+            let finding = self.row.contributions.get(usize::from(peak.position));
+            findings.extend(finding.map(|finding| (peak.weight, finding.event, contributor.kid)));
+        }
+        findings.sort_unstable_by(|(a, event_a, _), (b, event_b, _)| b.cmp(a).then(event_a.cmp(event_b)));
+        findings
+    }
+
+    fn counting(&self, floor: u64) -> impl Iterator<Item = (&Contributor, &Peak)> {
+        let peaks = self.row.contributors.iter().zip(&self.peaks);
+        peaks.filter(move |(_, peak)| u64::from(peak.weight) >= floor.max(1))
     }
 }
 
@@ -360,64 +393,9 @@ impl ReviewStatus {
     }
 }
 
-/// A score as consumers of `control.reputation.v1` know it: the last published value and its projected decay.
-///
-/// Publishing every step of the decay would cost more than the findings did. A record therefore projects the
-/// score for each half-life, and a new record follows only when a finding or verdict moves the score to
-/// another band.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
-pub struct PublishedScore {
-    /// The publication time, in ms.
-    pub at_ms: u64,
-    /// The score at `at_ms` and after each further half-life. The list ends when the score falls below 500
-    /// basis points.
-    pub scores: List<u16, SCORES_MAX>,
-}
-
-impl PublishedScore {
-    /// Projects a score from `now_ms`. `score_at` returns the score at a time in ms.
-    #[must_use]
-    pub fn new(now_ms: u64, half_life_ms: u64, score_at: impl Fn(u64) -> u16) -> Self {
-        let after = |halvings: u64| now_ms.saturating_add(half_life_ms.saturating_mul(halvings));
-        let scores = (0..).map(|halvings| score_at(after(halvings)));
-        Self { at_ms: now_ms, scores: List::truncated(scores.take_while(|score| *score >= BAND)) }
-    }
-
-    /// Returns the score that consumers compute by linear interpolation between half-lives.
-    #[must_use]
-    pub fn expected(&self, now_ms: u64, half_life_ms: u64) -> u16 {
-        let age = now_ms.saturating_sub(self.at_ms);
-        let (Some(halvings), Some(rest)) = (age.checked_div(half_life_ms), age.checked_rem(half_life_ms))
-        else {
-            return 0;
-        };
-        let after = |halvings: u64| {
-            let index = usize::try_from(halvings).unwrap_or(usize::MAX);
-            u64::from(self.scores.get(index).copied().unwrap_or_default())
-        };
-        let before = after(halvings);
-        let next = after(halvings.saturating_add(1));
-        let lost =
-            before.saturating_sub(next).saturating_mul(rest).checked_div(half_life_ms).unwrap_or(before);
-        u16::try_from(before.saturating_sub(lost)).unwrap_or(u16::MAX)
-    }
-
-    /// Returns whether `score` is outside the band that consumers expect, and must therefore be published.
-    #[must_use]
-    pub fn is_outdated(&self, score: u16, now_ms: u64, half_life_ms: u64) -> bool {
-        score / BAND != self.expected(now_ms, half_life_ms) / BAND
-    }
-
-    /// Returns the last published score.
-    #[must_use]
-    pub fn score(&self) -> u16 {
-        self.scores.first().copied().unwrap_or_default()
-    }
-}
-
 impl Wire for ScoreRow {
     const NAME: &'static str = "score row";
-    /// The size limit: 64 contributors of at most 104 bytes, 64 contributions of at most 51 bytes, 128
+    /// The size limit: 64 contributors of at most 98 bytes, 64 contributions of 44 bytes, 128
     /// counters of 30 bytes with 1,600 times of 15 bytes, and 200 other bytes.
     const BYTES_MAX: usize = 40 * 1024;
 
@@ -425,11 +403,13 @@ impl Wire for ScoreRow {
         let ascending = self.contributors.is_sorted_by(|a, b| a.kid < b.kid);
         let in_range =
             self.contributions.iter().all(|one| usize::from(one.contributor) < self.contributors.len());
-        let valid = ascending && in_range;
+        let valid = ascending
+            && in_range
+            && self.contributors.len().max(self.contributions.len()) <= CONTRIBUTIONS_MAX;
         if valid {
             Ok(())
         } else {
-            Err(Refusal::new(Code::WireMalformed, "contributors are unsorted or missing"))
+            Err(Refusal::new(Code::WireMalformed, "contributors are unsorted, missing or too many"))
         }
     }
 }
@@ -454,12 +434,40 @@ impl TryFrom<u8> for ReviewStatus {
     }
 }
 
-fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
-    List::<T, CONTRIBUTIONS_MAX>::deserialize(deserializer).map(List::into_vec)
+impl Flat for Contributor {
+    fn write(&self, out: &mut Buffer) {
+        let tenant = self.tenant.as_str().as_bytes();
+        out.extend_from_slice(self.kid.0.as_bytes());
+        out.extend_from_slice(&[self.denies_alone.into(), u8::try_from(tenant.len()).unwrap_or(u8::MAX)]);
+        out.extend_from_slice(tenant);
+    }
+
+    fn read(rest: &mut &[u8]) -> Option<Self> {
+        let kid = Kid(Digest::new(take(rest)?));
+        let [denies_alone, length] = take(rest)?;
+        let tenant = Text::new(std::str::from_utf8(rest.split_off(..usize::from(length))?).ok()?)?;
+        Some(Self { kid, tenant, denies_alone: denies_alone != 0 })
+    }
 }
 
-fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Arc<Vec<T>>, D::Error> {
-    bounded(deserializer).map(Arc::new)
+impl Flat for Contribution {
+    fn write(&self, out: &mut Buffer) {
+        out.extend_from_slice(&[self.contributor, self.verdict.into()]);
+        out.extend_from_slice(self.event.0.as_bytes());
+        out.extend_from_slice(&self.weight.to_be_bytes());
+        out.extend_from_slice(&self.at_ms.to_be_bytes());
+    }
+
+    fn read(rest: &mut &[u8]) -> Option<Self> {
+        let [contributor, verdict] = take(rest)?;
+        Some(Self {
+            contributor,
+            verdict: verdict.try_into().ok()?,
+            event: ItemId(Digest::new(take(rest)?)),
+            weight: u16::from_be_bytes(take(rest)?),
+            at_ms: u64::from_be_bytes(take(rest)?),
+        })
+    }
 }
 
 fn basis_points(number: u64) -> u16 {

@@ -1,7 +1,8 @@
 //! The secret from which a block derives the salts of subtrees and the nonces of audit leaves and records.
 //!
-//! The secret is a running hash over the signatures of all decided items. A client that has missed one of them cannot
-//! compute a salt or a nonce, and so cannot check a guess against a hash that it sees in a proof.
+//! The secret is a running hash over the signatures of all decided items and the nonces of their events. A client
+//! that has missed one event cannot compute a salt or a nonce, and so cannot check a guess against a hash
+//! that it sees in a proof.
 
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::hash::{sha256, tagged};
@@ -32,22 +33,22 @@ impl Secret {
     /// The secret of a genesis, which has nothing to hide.
     pub const FIRST: Self = Self { hash: Digest::ZERO };
 
-    /// Returns the secret that only the readers of one signature know.
-    pub(crate) fn of_signature(signature: &[u8]) -> Self {
-        Self { hash: tagged(Domain::SECRET, signature) }
-    }
-
-    /// Adds the signatures of a block. Items other than events are rare, and are added whole.
+    /// Adds the seal and the nonces of each bundle of a block. Other items are rare, and are added whole.
     pub(crate) fn extend(self, batches: &[DecodedBatch]) -> Self {
-        if batches.iter().all(|batch| batch.items.is_empty()) {
+        let mut bytes = self.hash.as_bytes().to_vec();
+        let mut items = batches.iter().flat_map(|batch| &batch.items).peekable();
+        if items.peek().is_none() {
             return self;
         }
-        let mut parts = vec![Domain::SECRET.as_str().as_bytes(), &[0], self.hash.as_bytes()];
-        parts.extend(batches.iter().flat_map(|batch| &batch.items).map(|item| match &item.content {
-            Content::Event(event) => event.signed.signature(),
-            _ => item.raw.bytes(),
-        }));
-        Self { hash: sha256(&parts) }
+        for item in items {
+            if let Content::Bundle(bundle) = &item.content {
+                bytes.extend_from_slice(bundle.seal().hash().as_bytes());
+                bundle.events().iter().for_each(|event| bytes.extend_from_slice(event.nonce()));
+            } else {
+                bytes.extend_from_slice(item.raw.bytes());
+            }
+        }
+        Self { hash: tagged(Domain::SECRET, &bytes) }
     }
 
     /// Returns the salt of a subtree that the block at `height` changes.

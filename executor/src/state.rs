@@ -1,16 +1,17 @@
 //! The write buffer of a block, layered over the state after the previous block.
 //!
-//! Each row is read and decoded once, and encoded once at the end of the block. An undo log rolls back the
-//! changes of an item that panics.
+//! Each row is read and decoded once, and encoded once at the end of the block. After a savepoint, an undo log
+//! can roll back the changes of an item that panics. Without one, a row changes in place and is never copied.
 
 use std::collections::BTreeMap;
 
 use cybermesh_proto::wire::{Wire, encode_canonical};
 
+use crate::parallel;
 use crate::parameters::Parameters;
 use crate::rows::{
-    Activity, Administrators, AgentClock, AgentDue, AgentRow, Bundle, Chunk, Conduct, Due, EpochRow, Heads,
-    Key, KeyPart, KeyRow, Logs, Marks, Offense, Peer, Policies, PrincipalRow, Proposal, RecentRoots,
+    Activity, Administrators, AgentClock, AgentDue, AgentRow, Chunk, Conduct, Due, EpochRow, Heads, Key,
+    KeyListRow, KeyPart, KeyRow, Logs, Marks, Offense, Peer, Policies, PrincipalRow, Proposal, RecentRoots,
     Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row, RuleCounts, RuleRow, ScopeRow,
     SeenTransaction, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine, decode, keys,
 };
@@ -48,9 +49,9 @@ macro_rules! state {
             }
 
             /// Returns the changed rows, sorted by key, and their values before the block.
-            pub(crate) fn writes(self) -> (Writes, Replaced) {
+            pub(crate) fn writes(self, threads: usize) -> (Writes, Replaced) {
                 let mut out = Vec::new();
-                $(self.$field.writes(&mut out);)+
+                $(self.$field.writes(threads, &mut out);)+
                 out.sort();
                 out.into_iter().map(|(key, value, stored)| ((key, value), stored)).unzip()
             }
@@ -74,7 +75,7 @@ state! {
     epochs: EpochRow,
     administrators: Administrators,
     keys: KeyRow,
-    bundles: Bundle,
+    key_lists: KeyListRow,
     key_parts: KeyPart,
     conduct: Conduct,
     streams: Stream,
@@ -119,6 +120,15 @@ impl State<'_> {
     {
         let (view, table) = self.table();
         table.get(view, key)
+    }
+
+    /// Loads the row under a key, and returns its place in the row's table.
+    pub(crate) fn place<R: Row>(&mut self, key: &[u8]) -> Result<Place, ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let (view, table) = self.table();
+        table.slot_index(view, key).map(Place)
     }
 
     /// Returns the row under a key, or the default row.
@@ -174,12 +184,18 @@ impl State<'_> {
 /// The key of a changed row, with its bytes after and before the block.
 type Change = (Key, Option<Vec<u8>>, Option<Vec<u8>>);
 
+/// The position of a row in its table, which saves further lookups of its key.
+#[derive(Clone, Copy)]
+pub(crate) struct Place(usize);
+
 /// A cached row with its original bytes.
 struct Slot<R> {
     now: Option<R>,
     /// The row's bytes before the block, used to omit writes that change nothing.
     stored: Option<Vec<u8>>,
     changed: bool,
+    /// Whether an event may have moved the score in this row.
+    touched: bool,
 }
 
 /// The cached rows of one type.
@@ -187,30 +203,49 @@ pub(crate) struct Table<R> {
     /// The slot index of each key. The undo log stores indices, so a rollback needs no lookup.
     indices: BTreeMap<Key, usize>,
     slots: Vec<Slot<R>>,
-    undo: Vec<(usize, Option<R>)>,
+    /// The replaced rows since the savepoint, if one is set.
+    undo: Option<Vec<(usize, Option<R>)>>,
 }
 
 impl<R> Default for Table<R> {
     fn default() -> Self {
-        Self { indices: BTreeMap::new(), slots: Vec::new(), undo: Vec::new() }
+        Self { indices: BTreeMap::new(), slots: Vec::new(), undo: None }
     }
 }
 
 impl<R: Row> Table<R> {
     /// Returns the current value of a row.
     pub(crate) fn get(&mut self, view: &dyn View, key: &[u8]) -> Result<Option<&R>, ViewError> {
-        let index = self.slot_index(view, key)?;
-        Ok(self.slots.get(index).and_then(|slot| slot.now.as_ref()))
+        let place = Place(self.slot_index(view, key)?);
+        Ok(self.at(place))
     }
 
     /// Writes or deletes a row.
     pub(crate) fn put(&mut self, view: &dyn View, key: &[u8], row: Option<R>) -> Result<(), ViewError> {
-        let index = self.slot_index(view, key)?;
-        if let Some(slot) = self.slots.get_mut(index) {
-            slot.changed = true;
-            self.undo.push((index, std::mem::replace(&mut slot.now, row)));
-        }
+        let place = Place(self.slot_index(view, key)?);
+        self.set(place, row);
         Ok(())
+    }
+
+    /// Returns the row at a place.
+    pub(crate) fn at(&self, Place(index): Place) -> Option<&R> {
+        self.slots.get(index)?.now.as_ref()
+    }
+
+    /// Returns a row for a change. The row may be absent from the table until the caller [sets](Self::set) it again.
+    pub(crate) fn take(&mut self, Place(index): Place) -> Option<R> {
+        let slot = self.slots.get_mut(index)?;
+        if self.undo.is_some() { slot.now.clone() } else { slot.now.take() }
+    }
+
+    /// Writes or deletes the row at a place.
+    pub(crate) fn set(&mut self, Place(index): Place, row: Option<R>) {
+        let Some(slot) = self.slots.get_mut(index) else { return };
+        slot.changed = true;
+        let before = std::mem::replace(&mut slot.now, row);
+        if let Some(undo) = &mut self.undo {
+            undo.push((index, before));
+        }
     }
 
     /// Returns the first key in a range, taking buffered changes into account.
@@ -245,12 +280,12 @@ impl<R: Row> Table<R> {
 
     /// Sets the savepoint for [`Self::roll_back`].
     pub(crate) fn begin(&mut self) {
-        self.undo.clear();
+        self.undo.get_or_insert_default().clear();
     }
 
     /// Undoes all changes since [`Self::begin`].
     pub(crate) fn roll_back(&mut self) {
-        while let Some((index, before)) = self.undo.pop() {
+        while let Some((index, before)) = self.undo.as_mut().and_then(Vec::pop) {
             if let Some(slot) = self.slots.get_mut(index) {
                 slot.now = before;
             }
@@ -262,25 +297,27 @@ impl<R: Row> Table<R> {
         for (key, index) in old.indices {
             if let Some(row) = old.slots.get_mut(index).and_then(|slot| slot.now.take()) {
                 self.indices.insert(key, self.slots.len());
-                self.slots.push(Slot { now: Some(row), stored: None, changed: true });
+                self.slots.push(Slot { now: Some(row), stored: None, changed: true, touched: false });
             }
         }
         self.slots.len()
     }
 
     /// Appends the rows whose bytes have changed, sorted by key.
-    fn writes(mut self, out: &mut Vec<Change>) {
-        for (key, index) in self.indices {
-            let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.changed) else { continue };
-            let bytes = slot.now.as_ref().map(encode_canonical);
-            let is_readable = |bytes: &Vec<u8>| decode::<R>(&key, bytes).is_ok();
-            debug_assert!(
-                bytes.as_ref().is_none_or(is_readable),
-                "the written {} cannot be decoded",
-                R::NAME
-            );
-            if bytes != slot.stored {
-                out.push((key, bytes, slot.stored.take()));
+    fn writes(mut self, threads: usize, out: &mut Vec<Change>) {
+        let slots = &self.slots;
+        let is_changed = |(_, index): &(Key, usize)| slots.get(*index).is_some_and(|slot| slot.changed);
+        let changed: Vec<_> = self.indices.into_iter().filter(is_changed).collect();
+        let encode = |(key, index): &(Key, usize)| {
+            let bytes = encode_canonical(slots.get(*index)?.now.as_ref()?);
+            debug_assert!(decode::<R>(key, &bytes).is_ok(), "the written {} cannot be decoded", R::NAME);
+            Some(bytes)
+        };
+        let values = parallel::map(threads, &changed, &|rows| rows.iter().map(encode).collect());
+        for ((key, index), bytes) in changed.into_iter().zip(values) {
+            let stored = self.slots.get_mut(index).and_then(|slot| slot.stored.take());
+            if bytes != stored {
+                out.push((key, bytes, stored));
             }
         }
     }
@@ -316,8 +353,27 @@ impl<R: Row> Table<R> {
     fn insert(&mut self, key: &[u8], stored: Option<Vec<u8>>) -> Result<usize, ViewError> {
         let now = stored.as_deref().map(|bytes| decode(key, bytes)).transpose()?;
         let index = self.slots.len();
-        self.slots.push(Slot { now, stored, changed: false });
+        self.slots.push(Slot { now, stored, changed: false, touched: false });
         self.indices.insert(key.to_vec(), index);
         Ok(index)
+    }
+}
+
+impl Table<ScoreRow> {
+    /// Writes a score that an event may have moved.
+    pub(crate) fn touch(&mut self, place: Place, row: ScoreRow) {
+        self.set(place, Some(row));
+        if let Some(slot) = self.slots.get_mut(place.0) {
+            slot.touched = true;
+        }
+    }
+
+    /// Visits the touched scores in the order of their keys. A change by `visit` cannot be rolled back.
+    pub(crate) fn for_each_touched(&mut self, mut visit: impl FnMut(&[u8], Option<&mut ScoreRow>)) {
+        for (key, index) in &self.indices {
+            if let Some(slot) = self.slots.get_mut(*index).filter(|slot| slot.touched) {
+                visit(key, slot.now.as_mut());
+            }
+        }
     }
 }

@@ -107,6 +107,8 @@ impl Subject {
     #[must_use]
     pub fn parse(kind: &str, value: &str) -> Option<Self> {
         match Kind::of(kind) {
+            // The parser accepts only the canonical notation of an IPv4 address, which therefore needs no formatting.
+            Kind::Ip if value.parse::<Ipv4Addr>().is_ok() => Self::from_parts(kind, value),
             Kind::Ip => Net::parse_address(value).and_then(Self::of),
             Kind::Cidr => Net::parse_prefix(value).and_then(Self::of),
             Kind::Host => parse_host(value),

@@ -5,7 +5,7 @@
 //! the age of the others. The tree names the oldest scores, so a block reads only the rows that it deletes. See
 //! `docs/reference/effects.md`, section 4.
 
-use std::collections::BTreeMap;
+use cybermesh_proto::state_proof::scope_of;
 
 use crate::context::BlockContext;
 use crate::rows::{Space, keys};
@@ -18,11 +18,14 @@ const SCORES_PER_CHANGE: usize = 2;
 
 /// Deletes scores that existed before this block. Returns how many went because their tenant was above its limit.
 pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u64, ViewError> {
-    let mut changed: BTreeMap<_, usize> = BTreeMap::new();
-    for (scope, _) in &ctx.touched {
-        let count = changed.entry(scope.clone()).or_default();
-        *count = count.saturating_add(1);
-    }
+    let mut changed: Vec<(String, usize)> = Vec::new();
+    ctx.state.subjects.for_each_touched(|key, _| {
+        let scope = scope_of(key).unwrap_or_default();
+        match changed.last_mut() {
+            Some((last, count)) if last == scope => *count = count.saturating_add(1),
+            _ => changed.push((scope.into(), 1)),
+        }
+    });
     let lifetime_ms = ctx.parameters.half_life_ms.saturating_mul(HALVINGS_MAX);
     let mut evicted = 0_u64;
     for (scope, changed) in changed {

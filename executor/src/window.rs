@@ -4,8 +4,9 @@
 //! audit log records old holes, and the unused numbers that an advancing window closes. See
 //! `docs/reference/effects.md`, section 3.
 
+use cybermesh_proto::Count;
 use cybermesh_proto::audit::{AuditEntry, SeqRange};
-use cybermesh_proto::{Count, ItemId};
+use cybermesh_proto::event::BareEvent;
 
 use crate::context::BlockContext;
 use crate::marks::StreamMarks;
@@ -83,15 +84,19 @@ struct Window<'r, 'a> {
     stream: Stream,
 }
 
-/// Claims `seq` in stream `number` for an event.
+/// Claims the sequence number of an event. `key` is that of the event's stream.
+///
+/// While a stream has no holes, each event only moves the window's row in place. A bundle thus claims its range without
+/// a read or a copy for each event.
 pub(crate) fn claim(
     ctx: &mut BlockContext<'_>,
     producer: ProducerId<'_>,
-    number: u32,
-    seq: u64,
-    event: ItemId,
+    key: &[u8],
+    event: &BareEvent,
 ) -> Result<SeqClaim, ViewError> {
-    let stream = match ctx.state.get(&keys::stream(producer, number))?.cloned() {
+    let (number, seq) = (event.event().stream, event.event().seq);
+    let place = ctx.state.place::<Stream>(key)?;
+    let stream = match ctx.state.streams.take(place) {
         Some(stream) => stream,
         None if begin_stream(ctx, producer)? => Stream::default(),
         None => return Ok(SeqClaim::TooManyStreams),
@@ -105,11 +110,11 @@ pub(crate) fn claim(
     let mut stream = window.stream;
     let mut marks = StreamMarks { producer, number, stream: &mut stream };
     match claim {
-        SeqClaim::Granted => marks.record(ctx, top, seq, event)?,
-        SeqClaim::Used if marks.record_conflict(ctx, seq, event)? => claim = SeqClaim::UsedByAnother,
+        SeqClaim::Granted => marks.record(ctx, top, seq, event.id())?,
+        SeqClaim::Used if marks.record_conflict(ctx, seq, event.id())? => claim = SeqClaim::UsedByAnother,
         _ => {}
     }
-    ctx.state.put(keys::stream(producer, number), stream)?;
+    ctx.state.streams.set(place, Some(stream));
     Ok(claim)
 }
 
@@ -282,7 +287,8 @@ impl Window<'_, '_> {
         let newest = split(self.stream.top).0;
         let mut number = self.stream.unreported.max(split(self.stream.low).0);
         for _ in 0..CHUNKS_SCANNED_MAX {
-            if number > newest {
+            // Without holes, no chunk needs a look.
+            if number > newest || self.stream.top < self.stream.low {
                 break;
             }
             if let Some(chunk) = self.used_in(number)? {

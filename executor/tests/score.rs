@@ -1,7 +1,5 @@
 //! Tests how findings combine into a score, how the score decays and how verdicts change it.
 
-use std::sync::Arc;
-
 use cybermesh_executor::counter::{Counter, CounterId};
 use cybermesh_executor::score::{
     CONTRIBUTIONS_MAX, Contribution, Contributor, PublishedScore, REASONS_MAX, ReviewStatus, ScoreRow,
@@ -352,7 +350,7 @@ fn row_is_read_as_it_was_written() {
     let largest = ScoreRow {
         ages_from_ms: u64::MAX,
         rule: cybermesh_proto::wire::Text::new(&"t".repeat(64)),
-        contributors: Arc::new((0..64).map(|number| producer(number, &"t".repeat(64))).collect()),
+        contributors: (0..64).map(|number| producer(number, &"t".repeat(64))).collect(),
         contributions: (0..64).map(|index| contribution(index, u64::MAX)).collect(),
         residue: u16::MAX,
         residue_at_ms: u64::MAX,
@@ -389,15 +387,15 @@ fn malformed_row_is_refused() {
     dangling.contributions[0].contributor = 2;
     assert!(refused(&dangling), "the contributor index is out of range");
     let mut disordered = valid.clone();
-    Arc::make_mut(&mut disordered.contributors).reverse();
+    disordered.contributors.reverse();
     assert!(refused(&disordered));
     let mut oversized = valid.clone();
-    oversized.contributions = vec![contribution(0, 0); CONTRIBUTIONS_MAX + 1];
+    oversized.contributions = vec![contribution(0, 0); CONTRIBUTIONS_MAX + 1].into();
     assert!(refused(&oversized));
     oversized.contributions.pop();
     assert!(!refused(&oversized));
     let mut too_many = valid;
-    too_many.contributors = Arc::new((0..65).map(|number| producer(number, "t")).collect());
+    too_many.contributors = (0..65).map(|number| producer(number, "t")).collect();
     assert!(refused(&too_many));
     assert_eq!(ReviewStatus::try_from(4), Err("unknown review status of a finding"));
     assert!(encode_canonical(&ScoreRow::default()).len() < ScoreRow::BYTES_MAX);

@@ -1,13 +1,13 @@
 //! Parses the records of the dead-letter topics, for `cybermesh dlq` and the bridge's counts. The content is not proven.
 
-use cybermesh_proto::Code;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::DeadLetter;
 use cybermesh_proto::message::record_from_bytes;
+use cybermesh_proto::{Code, ItemId};
 use prost::Message as _;
 
 use crate::kafka::TopicPartition;
-use crate::source::{Record, parse_dead_letter, signed_event};
+use crate::source::{Record, decode_bundle, parse_dead_letter};
 
 /// The dead-letter topics for records that were refused before they reached a block.
 pub const INBOUND_DLQ_TOPICS: [&str; 3] = ["ai.anomalies.v1.dlq", "ai.evidence.v1.dlq", "ai.policy.v1.dlq"];
@@ -26,8 +26,8 @@ pub struct DlqEntry {
     pub code: String,
     /// The human-readable reason.
     pub note: String,
-    /// The event, if the original bytes decode.
-    pub event: Option<SignedEvent>,
+    /// The events of a refused bundle, or the rejected event. The list is empty if the original bytes do not decode.
+    pub events: Vec<SignedEvent>,
     /// The refused record or rejected event.
     pub source: Source,
 }
@@ -75,8 +75,8 @@ impl DlqEntry {
             if topic_partition.topic.strip_suffix(".dlq") != Some(dead_letter.topic.as_str()) {
                 return None;
             }
-            let event =
-                signed_event(&dead_letter.record).ok().and_then(|bytes| SignedEvent::decode(&bytes).ok());
+            let events =
+                decode_bundle(&dead_letter.record).map(|bundle| bundle.events().to_vec()).unwrap_or_default();
             let origin = TopicPartition { topic: dead_letter.topic, partition: dead_letter.partition };
             let source =
                 Source::Record { origin, record: dead_letter.record, full_length: dead_letter.original_len };
@@ -86,25 +86,30 @@ impl DlqEntry {
                 time_ms,
                 code: dead_letter.code,
                 note: dead_letter.note,
-                event,
+                events,
                 source,
             });
         }
         let leaf = record_from_bytes(&record.value?).ok()?.leaf?;
         let dead_letter = DeadLetter::decode(leaf.value.as_slice()).ok()?;
         let code = u16::try_from(dead_letter.outcome).ok().and_then(Code::from_number)?;
-        let event = SignedEvent::decode(&dead_letter.original).ok();
+        let events = Vec::from_iter(SignedEvent::decode(&dead_letter.original).ok());
         let note =
             if dead_letter.message.is_empty() { code.meaning().to_owned() } else { dead_letter.message };
         let code = code.name().to_owned();
         let time_ms = dead_letter.decided_at_ms;
         let source = Source::Rejected(dead_letter.original);
-        Some(Self { queue, name, time_ms, code, note, event, source })
+        Some(Self { queue, name, time_ms, code, note, events, source })
     }
 
-    /// Returns whether the event's sequence number is used or skipped, so that only a redrive can apply it.
+    /// Returns whether the sequence numbers are used or skipped, so that only redrives can apply the events.
     pub fn needs_redrive(&self) -> bool {
         matches!(self.source, Source::Rejected(_)) || self.code == Code::EventSeqUsed.name()
+    }
+
+    /// Returns the IDs of the events.
+    pub fn ids(&self) -> impl Iterator<Item = ItemId> {
+        self.events.iter().map(|event| event.id())
     }
 
     /// Returns whether the gateway has written the dead letter, for a record that gave no event.

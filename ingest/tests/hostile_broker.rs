@@ -9,7 +9,7 @@ use crate::common::instant_node::{InstantNode, TIMEOUT};
 use crate::proxy;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_gateway::{DenyRules, Gateway, GatewaySigner, Settings, Source, StreamProgress};
+use cybermesh_gateway::{DenyRules, Gateway, GatewaySigner, Settings, Source, StreamProgress, UnsignedEvent};
 use cybermesh_ingest::kafka::{
     Connection, EmbeddedBroker, InboundConsumer, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
 };
@@ -80,8 +80,8 @@ impl GatewaySigner for QueryRecorder {
         Ok((Kid(Digest::ZERO), Arc::default()))
     }
 
-    fn sign(&mut self, _source: &Source, event: Vec<u8>) -> Result<Vec<u8>, String> {
-        Ok(event)
+    fn sign(&mut self, _source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {
+        Ok(events.into_iter().map(|event| event.bytes).collect())
     }
 
     fn progress(&mut self, _source: &Source, _stream: u32) -> Result<StreamProgress, String> {

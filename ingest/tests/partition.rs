@@ -2,51 +2,60 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_ingest::source::{Effect, EventMeta, Input, Limits, PartitionState, Record};
+use cybermesh_ingest::source::{BundleMeta, Effect, EventMeta, Input, Limits, PartitionState, Record};
 use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
 use proptest::prelude::*;
 
-const LIMITS: Limits =
-    Limits { records: 100, bytes: 1 << 20, in_flight: 1 << 20, takeover_ms: 100, retry_ms: 1000 };
+pub const LIMITS: Limits =
+    Limits { events: 100, bytes: 1 << 20, in_flight: 1 << 20, takeover_ms: 100, retry_ms: 1000 };
 /// The limits for the model test, with few events in flight.
 const NARROW: Limits = Limits { in_flight: 3, ..LIMITS };
 
-fn record(offset: u64, content: u8) -> Record {
+pub fn record(offset: u64, content: u8) -> Record {
     Record { offset, value: Some(vec![content; 10]), ..Record::default() }
 }
 
-fn id(content: u8) -> ItemId {
+pub fn id(content: u8) -> ItemId {
     ItemId(Digest::new([content; 32]))
 }
 
-fn meta(content: u8) -> Result<EventMeta, Refusal> {
+pub fn event(content: u8) -> EventMeta {
     let producer = Kid(Digest::new([content % 3; 32]));
-    Ok(EventMeta { id: id(content), producer, stream: 0, seq: content.into(), created_at_ms: 0 })
+    EventMeta { id: id(content), producer, stream: 0, seq: content.into(), created_at_ms: 0 }
+}
+
+/// Returns a bundle of one.
+fn meta(content: u8) -> Result<BundleMeta, Refusal> {
+    Ok(BundleMeta { id: id(content), events: [event(content)].into() })
+}
+
+pub fn decided(contents: &[u8]) -> Input {
+    Input::Decided(contents.iter().copied().map(id).collect())
 }
 
 fn read(offset: u64, content: u8, rank: usize) -> Input {
-    Input::Read { record: record(offset, content), meta: meta(content), decided: false, rank }
+    Input::Read { record: record(offset, content), meta: meta(content), decided: Vec::new(), rank }
 }
 
 fn junk(offset: u64, content: u8, rank: usize) -> Input {
     let refusal = Refusal::new(Code::EventUnsigned, "");
-    Input::Read { record: record(offset, content), meta: Err(refusal), decided: false, rank }
+    Input::Read { record: record(offset, content), meta: Err(refusal), decided: Vec::new(), rank }
 }
 
-fn refused(content: u8, code: Code) -> Input {
+pub fn refused(content: u8, code: Code) -> Input {
     Input::Dropped(id(content), Refusal::new(code, ""))
 }
 
-fn submitted(effects: &[Effect]) -> Vec<u64> {
+pub fn submitted(effects: &[Effect]) -> Vec<u64> {
     let offset = |effect: &Effect| match effect {
-        Effect::Submit(record) => Some(record.offset),
+        Effect::Submit(record, _) => Some(record.offset),
         _ => None,
     };
     effects.iter().filter_map(offset).collect()
 }
 
-fn dead_lettered(effects: &[Effect]) -> Vec<(u64, Code)> {
+pub fn dead_lettered(effects: &[Effect]) -> Vec<(u64, Code)> {
     let dead_letter = |effect: &Effect| match effect {
         Effect::DeadLetter(record, refusal) => Some((record.offset, refusal.code)),
         _ => None,
@@ -54,7 +63,7 @@ fn dead_lettered(effects: &[Effect]) -> Vec<(u64, Code)> {
     effects.iter().filter_map(dead_letter).collect()
 }
 
-fn advanced(effects: &[Effect]) -> Option<u64> {
+pub fn advanced(effects: &[Effect]) -> Option<u64> {
     effects.iter().find_map(|effect| match effect {
         Effect::Advanced(position) => Some(position.offset.get()),
         _ => None,
@@ -67,9 +76,9 @@ fn event_decided_while_deferred_is_not_resubmitted() {
     assert_eq!(submitted(&partition.step(read(1, 1, 0))), [1]);
     assert_eq!(submitted(&partition.step(read(2, 2, 0))), [2]);
     assert_eq!(submitted(&partition.step(refused(2, Code::MempoolFull))), [0_u64; 0]);
-    assert_eq!(advanced(&partition.step(Input::Decided(id(2)))), None);
+    assert_eq!(advanced(&partition.step(decided(&[2]))), None);
     assert_eq!(submitted(&partition.step(Input::Block(1))), [0_u64; 0]);
-    assert_eq!(advanced(&partition.step(Input::Decided(id(1)))), Some(2));
+    assert_eq!(advanced(&partition.step(decided(&[1]))), Some(2));
 }
 
 /// One record in the reference model.
@@ -144,7 +153,7 @@ let mut position = None;
                     for one in list.values_mut().filter(|one| one.content == content && !one.is_undecodable()) {
                         one.decided = true;
                     }
-                    partition.step(Input::Decided(id(content)))
+                    partition.step(decided(&[content]))
                 }
                 Action::Refuse(content, code) => {
                     for one in list.values_mut().filter(|one| one.content == content && one.submitted && !one.is_final()) {
@@ -258,7 +267,7 @@ fn planted_faults_are_detected() {
         effects.extend(partition.step(Input::DeadLetterSeen(0, record(0, 1).hash())));
         effects.extend(partition.step(Input::Block(100)));
         let was_submitted = submitted(&effects) == [0] && advanced(&effects).is_none();
-        was_submitted && advanced(&partition.step(Input::Decided(id(1)))) == Some(0)
+        was_submitted && advanced(&partition.step(decided(&[1]))) == Some(0)
     };
     assert!(scenario());
     for fault in [Fault::PositionBeforeFinality, Fault::NoTakeover, Fault::DeadLettersTrusted] {
@@ -306,7 +315,7 @@ fn reading_pauses_at_80_percent_and_resumes_at_50() {
         changes.extend(flow(&partition.step(read(content.into(), content, 0))).map(|one| (content, one)));
     }
     for content in 0..100 {
-        changes.extend(flow(&partition.step(Input::Decided(id(content)))).map(|one| (content, one)));
+        changes.extend(flow(&partition.step(decided(&[content]))).map(|one| (content, one)));
     }
     assert_eq!(changes, [(80, Effect::Pause), (49, Effect::Resume)]);
 }
@@ -318,14 +327,14 @@ fn event_with_unknown_key_does_not_block_later_records() {
     assert!(partition.step(refused(1, Code::AuthnDenyUnknownKey)).is_empty());
     for offset in 1..=1000 {
         assert_eq!(submitted(&partition.step(read(offset, 2, 0))), [offset]);
-        assert!(partition.step(Input::Decided(id(2))).is_empty(), "no pause, and no position yet");
+        assert!(partition.step(decided(&[2])).is_empty(), "no pause, and no position yet");
     }
-    assert_eq!(advanced(&partition.step(Input::Decided(id(1)))), Some(1000));
+    assert_eq!(advanced(&partition.step(decided(&[1]))), Some(1000));
 }
 
 #[test]
 fn unknown_keys_beyond_the_retry_limit_become_dead_letters() {
-    let mut partition = PartitionState::new(Limits { records: 10_000, ..LIMITS });
+    let mut partition = PartitionState::new(Limits { events: 10_000, ..LIMITS });
     let mut dead_letters = Vec::new();
     for offset in 0..1030 {
         assert_eq!(submitted(&partition.step(read(offset, 1, 0))), [offset]);
@@ -346,7 +355,7 @@ fn copy_with_invalid_signature_does_not_affect_the_original() {
         None,
         "the valid copy is not decided yet"
     );
-    assert_eq!(advanced(&partition.step(Input::Decided(id(1)))), Some(1));
+    assert_eq!(advanced(&partition.step(decided(&[1]))), Some(1));
 }
 
 #[test]
@@ -356,10 +365,10 @@ fn reading_pauses_at_the_read_ahead_limit() {
     let is_pause = |effects: &[Effect]| effects.contains(&Effect::Pause);
     let paused = (1..200_000).find(|offset| {
         let read = partition.step(read(*offset, 2, 0));
-        is_pause(&read) || is_pause(&partition.step(Input::Decided(id(2))))
+        is_pause(&read) || is_pause(&partition.step(decided(&[2])))
     });
     assert_eq!(paused, Some(128 * 1024 + 1));
-    assert!(partition.step(Input::Decided(id(1))).contains(&Effect::Resume));
+    assert!(partition.step(decided(&[1])).contains(&Effect::Resume));
 }
 
 fn over_quota(offset: u64, id: ItemId, wait_ms: u64) -> Input {
@@ -409,18 +418,19 @@ fn lasting_flood_pauses_no_node_and_loses_no_record() {
         let mut inputs = std::collections::VecDeque::new();
         for rank in 0..4 {
             inputs.push_back((rank, Input::Block(now)));
-            let meta = meta(0).map(|meta| EventMeta { id: id_of(now), ..meta });
-            let read = Input::Read { record: record(now, 0), meta, decided: false, rank };
+            let meta =
+                Ok(BundleMeta { id: id_of(now), events: [EventMeta { id: id_of(now), ..event(0) }].into() });
+            let read = Input::Read { record: record(now, 0), meta, decided: Vec::new(), rank };
             inputs.extend((now < RECORDS).then_some((rank, read)));
         }
         while let Some((rank, input)) = inputs.pop_front() {
             for effect in nodes[rank].step(input) {
                 match effect {
-                    Effect::Submit(Record { offset, .. }) if offset % 20 == 0 => {
+                    Effect::Submit(Record { offset, .. }, _) if offset % 20 == 0 => {
                         decided.push((offset, now));
-                        inputs.extend((0..4).map(|node| (node, Input::Decided(id_of(offset)))));
+                        inputs.extend((0..4).map(|node| (node, Input::Decided([id_of(offset)].into()))));
                     }
-                    Effect::Submit(Record { offset, .. }) => {
+                    Effect::Submit(Record { offset, .. }, _) => {
                         inputs.push_back((rank, over_quota(offset, id_of(offset), 10)));
                     }
                     Effect::DeadLetter(record, _) => {

@@ -1,19 +1,24 @@
-//! Tests the extraction of events from every supported record format, and the dead letters of invalid
+//! Tests the extraction of bundles from every supported record format, and the dead letters of invalid
 //! records.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
+use cybermesh_fixtures::cluster::producer;
+use cybermesh_fixtures::events::{anomaly, bundle};
+use cybermesh_ingest::dlq_entry::DlqEntry;
+use cybermesh_ingest::kafka::TopicPartition;
 use cybermesh_ingest::source::{
-    DEAD_LETTER_HEADERS, Record, dead_letter, dead_letter_ref, event_meta, signed_event,
+    DEAD_LETTER_HEADERS, Record, bundle_bytes, bundle_meta, dead_letter, dead_letter_ref,
 };
+use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{Code, Refusal};
 use proptest::prelude::*;
 
 fn bytes() -> Vec<u8> {
-    let det = Account::producer("det-1", "acme");
-    signed(&det, &event(&det, 3, 7, 1_790_000_000_000, "ip", "198.51.100.7")).bytes().to_vec()
+    let det = producer("det-1", Algorithm::MlDsa44);
+    bundle(&det, &[7, 8].map(|seq| anomaly(&det, seq)))
 }
 
 fn record(value: impl Into<Vec<u8>>) -> Record {
@@ -25,10 +30,10 @@ fn framed(index: &[u8], message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_signed_event_is_found_in_every_shape() {
+fn a_bundle_is_found_in_every_shape() {
     let event = bytes();
     let text = STANDARD.encode(&event);
-    let ocsf = format!(r#"{{"class_uid":2004,"unmapped":{{"x":[1],"cybermesh_signed_event":"{text}"}}}}"#);
+    let ocsf = format!(r#"{{"class_uid":2004,"unmapped":{{"x":[1],"cybermesh_bundle":"{text}"}}}}"#);
     let envelope = r#""specversion":"1.0","id":"1","source":"/det","type":"Anomaly.Found.v1""#;
     let shapes = [
         ("plain", event.clone()),
@@ -42,9 +47,9 @@ fn a_signed_event_is_found_in_every_shape() {
     ];
     for (shape, value) in shapes {
         let record = record(value);
-        assert_eq!(signed_event(&record).unwrap(), event, "{shape}");
-        let meta = event_meta(&record).unwrap();
-        assert_eq!((meta.stream, meta.seq), (3, 7), "{shape}");
+        assert_eq!(bundle_bytes(&record).unwrap(), event, "{shape}");
+        let meta = bundle_meta(&record).unwrap();
+        assert_eq!(Vec::from_iter(meta.events.iter().map(|event| event.seq)), [7, 8], "{shape}");
     }
 }
 
@@ -55,7 +60,7 @@ fn an_event_of_any_length_is_found_in_a_frame_without_a_message_index() {
         let mut flow = event(&det, 3, 7, 1_790_000_000_000, "user", &"x".repeat(length));
         flow.r#type = "Flow.Seen.v1".into();
         let flow = signed(&det, &flow).bytes().to_vec();
-        assert!(signed_event(&record(framed(&[], &flow))).unwrap() == flow, "a subject of {length} bytes");
+        assert!(bundle_bytes(&record(framed(&[], &flow))).unwrap() == flow, "a subject of {length} bytes");
     }
 }
 
@@ -73,9 +78,20 @@ fn invalid_values_are_refused_with_their_codes() {
         ("excessive nesting", [br#"{"a":"#.to_vec(), vec![b'['; 100_000]].concat(), Code::EventMalformed),
     ];
     for (what, value, code) in cases {
-        assert_eq!(event_meta(&record(value)).unwrap_err().code, code, "{what}");
+        assert_eq!(bundle_meta(&record(value)).unwrap_err().code, code, "{what}");
     }
-    assert_eq!(event_meta(&Record::default()).unwrap_err().code, Code::EventUnsigned, "a tombstone");
+    assert_eq!(bundle_meta(&Record::default()).unwrap_err().code, Code::EventUnsigned, "a tombstone");
+}
+
+#[test]
+fn dead_letter_of_a_bundle_has_each_event_with_its_proof() {
+    let refusal = Refusal::new(Code::EventSeqUsed, "closed");
+    let written = dead_letter("ai.anomalies.v1", 0, &record(bytes()), &refusal);
+    let place = TopicPartition { topic: "ai.anomalies.v1.dlq".into(), partition: 0 };
+    let entry = DlqEntry::read(&place, written).unwrap();
+    assert!(entry.needs_redrive());
+    let places = entry.events.iter().map(|event| (event.event().seq, event.index(), event.seal().count()));
+    assert_eq!(Vec::from_iter(places), [(7, 0, 2), (8, 1, 2)]);
 }
 
 fn any_record() -> impl Strategy<Value = Record> {
@@ -106,7 +122,7 @@ proptest! {
     #[test]
     fn arbitrary_records_cause_no_panic(value: Vec<u8>, framed: bool, headers in any_record()) {
         let value = if framed { [&[0, 0, 0, 0, 1][..], &value].concat() } else { value };
-        let _meta = event_meta(&record(value));
+        let _meta = bundle_meta(&record(value));
         let _dead_letter = dead_letter_ref(&headers);
     }
 }

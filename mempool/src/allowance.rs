@@ -4,6 +4,9 @@
 //! its own undecided events ([`Undecided`]). The usage must come from the height that the pool has applied last, so
 //! that every event counts exactly once.
 //!
+//! A bundle passes a quota if the first event to which the quota applies fits. The pool then charges all such events, so
+//! a bundle may overdraw a quota once.
+//!
 //! Only checked items get here, so a forged event uses no quota. A restart forgets the undecided events. The chain
 //! still counts them, and the producer repays the excess.
 
@@ -22,6 +25,7 @@ use cybermesh_proto::event_type::is_exempt;
 use cybermesh_proto::{Code, Height, Refusal};
 
 use crate::checked::{Charge, CheckedItem, Lane, Owner};
+use crate::rules::Size;
 
 /// The cache is emptied at 4,096 tenants. A tenant without quotas takes about 100 bytes.
 const TENANTS_MAX: usize = 4096;
@@ -36,7 +40,7 @@ pub(crate) struct Allowances {
 }
 
 impl Allowances {
-    /// Gives each item its tenant's weight, and each limited event its lane and its charges. `view` shows the state
+    /// Gives each item its tenant's weight, and each limited bundle its lane and its charges. `view` shows the state
     /// after `applied`.
     pub(crate) fn attach(
         &mut self,
@@ -49,27 +53,45 @@ impl Allowances {
         for item in items {
             let Owner::Key(tenant, kid) = item.info().owner.clone() else { continue };
             let Some(in_force) = self.in_force(view, &tenant)? else { continue };
+            let bundle = item.item().bundle().cloned();
             let info = item.info_mut();
             info.weight = in_force.weight();
-            let Some(signed) = &info.event else { continue };
-            let event = signed.event();
-            if is_exempt(&event.r#type) {
-                continue;
-            }
+            let Some(bundle) = bundle else { continue };
             let key = read_once::<KeyRow>(view, &mut key_rows, keys::by_kid(Space::Keys, &kid))?;
             // The executor refuses the event of a key that has ended, and charges nothing.
             let Some(key) = key else { continue };
             let Some(terms) = key.at(applied.next()) else { continue };
-            let subject = Subject::parse(&event.entity_kind, &event.entity_value);
-            let facts =
-                Facts::new(event, subject.as_ref(), key.subject.as_str(), &terms.groups, terms.standing_bp);
-            for (account, quota) in in_force.quotas(&facts, kid) {
-                info.lane = info.lane.max(most_urgent_lane(quota.priority));
-                let key = keys::usage(&tenant, &account);
-                let stored = read_once::<Usage>(view, &mut usages, key.clone())?;
-                let events = quota.events.map(|rate| Meter::of(rate, stored.and_then(|usage| usage.events)));
-                let bytes = quota.bytes.map(|rate| Meter::of(rate, stored.and_then(|usage| usage.bytes)));
-                info.charges.push(Charge { key, usage: Usage { account, events, bytes }, now_ms });
+            for signed in bundle.events().iter().filter(|signed| !is_exempt(&signed.event().r#type)) {
+                let event = signed.event();
+                let subject = Subject::parse(&event.entity_kind, &event.entity_value);
+                // The chain charges an event whose record repeats the signatures for that copy.
+                let has_copy = subject.is_none() || event.r#type.starts_with("Evidence.");
+                let bytes = if has_copy { signed.encode().len() as u64 } else { signed.charged_bytes() };
+                let charged = (signed.index(), bytes);
+                let facts = Facts::new(
+                    event,
+                    subject.as_ref(),
+                    key.subject.as_str(),
+                    &terms.groups,
+                    terms.standing_bp,
+                );
+                for (account, quota) in in_force.quotas(&facts, kid) {
+                    // The strictest priority binds the bundle, or one event could lift all others above their limit.
+                    info.lane = info.lane.max(most_urgent_lane(quota.priority));
+                    if let Some(charge) =
+                        info.charges.iter_mut().find(|charge| charge.usage.account == account)
+                    {
+                        charge.events.push(charged);
+                        continue;
+                    }
+                    let key = keys::usage(&tenant, &account);
+                    let stored = read_once::<Usage>(view, &mut usages, key.clone())?;
+                    let events =
+                        quota.events.map(|rate| Meter::of(rate, stored.and_then(|usage| usage.events)));
+                    let bytes = quota.bytes.map(|rate| Meter::of(rate, stored.and_then(|usage| usage.bytes)));
+                    let usage = Usage { account, events, bytes };
+                    info.charges.push(Charge { key, usage, now_ms, events: vec![charged] });
+                }
             }
         }
         Ok(())
@@ -123,29 +145,34 @@ const fn most_urgent_lane(priority: Option<Priority>) -> Lane {
     }
 }
 
-/// The count and the bytes of the pool's events, by the key of their usage. An item adds at most two entries.
+/// The count and the bytes of the pool's events, by the key of their usage. An event adds at most two entries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Undecided {
-    pooled: BTreeMap<Key, (u64, u64)>,
+    pooled: BTreeMap<Key, Size>,
     /// The meters of events and of bytes that were ordered, but used no sequence number. The chain does not count them,
     /// because anyone could replay them. The map has at most one entry for each possible row of usage.
     unbilled: BTreeMap<Key, [Option<Meter>; 2]>,
 }
 
 impl Undecided {
-    /// Refuses an event that exceeds a quota. The refusal names the limit with the longest wait.
+    /// Refuses a bundle with an event that exceeds a quota. The refusal names the limit with the longest wait.
     pub(crate) fn check(&self, item: &CheckedItem) -> Result<(), Refusal> {
-        let waits = item.info().charges.iter().flat_map(|Charge { key, usage, now_ms }| {
-            let (events, bytes) = self.pooled.get(key).copied().unwrap_or_default();
-            let limits = [(usage.events, events, 1, "events"), (usage.bytes, bytes, item.bytes(), "bytes")];
+        let waits = item.info().charges.iter().flat_map(|Charge { key, usage, now_ms, events }| {
+            let pooled = self.pooled.get(key).copied().unwrap_or_default();
+            let (index, bytes) = events.first().copied().unwrap_or_default();
+            let limits = [
+                (usage.events, pooled.transactions, 1, "events"),
+                (usage.bytes, pooled.bytes, bytes, "bytes"),
+            ];
             let limits = limits.into_iter().zip(self.unbilled.get(key).copied().unwrap_or_default());
             limits.filter_map(move |((meter, undecided, amount, unit), unbilled)| {
                 let unbilled = Meter::of(meter?.rate, unbilled).used(*now_ms);
                 let meter = meter?.charged(undecided.saturating_add(unbilled), *now_ms);
-                Some((meter.wait_ms(amount, *now_ms), &usage.account, meter.rate, unit))
+                Some((meter.wait_ms(amount, *now_ms), &usage.account, meter.rate, unit, index))
             })
         });
-        let Some((wait_ms @ 1.., Account { policy, kid, .. }, rate, unit)) = waits.max_by_key(|wait| wait.0)
+        let Some((wait_ms @ 1.., Account { policy, kid, .. }, rate, unit, index)) =
+            waits.max_by_key(|wait| wait.0)
         else {
             return Ok(());
         };
@@ -156,22 +183,30 @@ impl Undecided {
              {wait_ms} ms",
             policy.name, policy.tenant
         );
-        Err(Refusal { retry_after_ms: Some(wait_ms), ..Refusal::new(Code::QuotaExceeded, note) })
+        let refusal = Refusal { retry_after_ms: Some(wait_ms), ..Refusal::new(Code::QuotaExceeded, note) };
+        Err(item.blame(refusal, index))
     }
 
     pub(crate) fn charge(&mut self, item: &CheckedItem) {
         for charge in &item.info().charges {
-            let (events, bytes) = self.pooled.entry(charge.key.clone()).or_default();
-            (*events, *bytes) = (events.saturating_add(1), bytes.saturating_add(item.bytes()));
+            let pooled = self.pooled.entry(charge.key.clone()).or_default();
+            *pooled = pooled.plus(total(&charge.events));
         }
     }
 
-    /// Remembers an event that the chain has ordered without counting it.
-    pub(crate) fn bill(&mut self, item: &CheckedItem) {
-        for Charge { key, usage, now_ms } in &item.info().charges {
+    /// Remembers the events that the chain has ordered without counting them. `codes` are the bundle's outcomes.
+    pub(crate) fn bill(&mut self, item: &CheckedItem, codes: &[Code]) {
+        let free =
+            [Code::EventSeqUsed, Code::EventSeqTaken, Code::EventBeyondSpan, Code::EventTooManyStreams];
+        let was_free = |index: u8| codes.get(usize::from(index)).is_some_and(|code| free.contains(code));
+        for Charge { key, usage, now_ms, events } in &item.info().charges {
+            let size = total(events.iter().filter(|(index, _)| was_free(*index)));
+            if size.transactions == 0 {
+                continue;
+            }
             let unbilled = self.unbilled.entry(key.clone()).or_default();
             for (own, (meter, amount)) in
-                unbilled.iter_mut().zip([(usage.events, 1), (usage.bytes, item.bytes())])
+                unbilled.iter_mut().zip([(usage.events, size.transactions), (usage.bytes, size.bytes)])
             {
                 *own = meter.map(|meter| Meter::of(meter.rate, *own).charged(amount, *now_ms));
             }
@@ -180,11 +215,16 @@ impl Undecided {
 
     pub(crate) fn release(&mut self, item: &CheckedItem) {
         for charge in &item.info().charges {
-            if let Some((events @ 2.., bytes)) = self.pooled.get_mut(&charge.key) {
-                (*events, *bytes) = (events.saturating_sub(1), bytes.saturating_sub(item.bytes()));
-            } else {
+            let Some(pooled) = self.pooled.get_mut(&charge.key) else { continue };
+            *pooled = pooled.minus(total(&charge.events));
+            if pooled.transactions == 0 {
                 self.pooled.remove(&charge.key);
             }
         }
     }
+}
+
+/// Sums the events of a [`Charge`].
+fn total<'a>(events: impl IntoIterator<Item = &'a (u8, u64)>) -> Size {
+    events.into_iter().fold(Size::default(), |sum, &(_, bytes)| sum.plus(Size { transactions: 1, bytes }))
 }

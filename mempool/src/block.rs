@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | epoch | the block's epoch | the same |
 //! | `reg` | at most the anchor; h ≤ reg + R | at most the anchor; h ≤ reg + 2R |
-//! | total bytes | at most `block_bytes` | the same |
+//! | total size | at most `block_bytes`, and 16,384 transactions | the same |
 //! | order and share | oldest first; 1/n for each author while others wait | – |
 //!
 //! A voter accepts a batch that an earlier block has already ordered, because a restarted node may not know
@@ -23,7 +23,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};
 
 use crate::index::{BatchIndex, IndexEntry, Status};
-use crate::rules::{block_share, fresh_until, readable_until};
+use crate::rules::{Size, fresh_until, readable_until};
 
 /// A voter requests at most 32 batches of a block at once, or 128 MiB. A Byzantine leader can name 512
 /// batches that do not fit into a block.
@@ -66,8 +66,8 @@ pub(crate) fn choose(
     };
     let waiting: Vec<_> = index.open().filter(|(id, entry)| fits(id, entry)).collect();
     let mut block = BlockBuilder {
-        free: limits.block_bytes.into(),
-        share: block_share(limits, n),
+        free: Size::block_max(limits),
+        share: Size::block_share(limits, n),
         count: (BLOCK_BATCHES_MAX.checked_div(n).unwrap_or(0)).max(1),
         authors: BTreeMap::new(),
         chosen: Vec::new(),
@@ -89,29 +89,29 @@ pub(crate) fn may_order(limits: &Limits, params: &BlockParams, entry: &IndexEntr
 
 /// The payload that a leader has chosen so far.
 struct BlockBuilder {
-    free: u64,
-    share: u64,
+    free: Size,
+    share: Size,
     count: usize,
-    /// The number and bytes of each author's batches. The value is `None` after a batch was skipped, which
+    /// The number and size of each author's batches. The value is `None` after a batch was skipped, which
     /// preserves the author's order.
-    authors: BTreeMap<ValidatorIndex, Option<(usize, u64)>>,
+    authors: BTreeMap<ValidatorIndex, Option<(usize, Size)>>,
     chosen: Vec<BatchRef>,
     names: BTreeSet<BatchId>,
 }
 
 impl BlockBuilder {
     fn offer(&mut self, id: BatchId, entry: &IndexEntry, shared: bool) {
-        let (author, bytes) = (entry.signed.author, entry.header().bytes.get());
+        let (author, size) = (entry.signed.author, Size::of_batch(entry.header()));
         if self.names.contains(&id) {
             return;
         }
-        let fits = bytes <= self.free && self.chosen.len() < BLOCK_BATCHES_MAX;
+        let fits = size.fits(self.free) && self.chosen.len() < BLOCK_BATCHES_MAX;
         if shared {
-            let part = self.authors.entry(author).or_insert(Some((0, 0)));
+            let part = self.authors.entry(author).or_insert(Some((0, Size::default())));
             let Some((count, sum)) = *part else { return };
-            let more = sum.saturating_add(bytes);
+            let more = sum.plus(size);
             // The first batch of an author may exceed its share, because shares shrink as the set grows.
-            if !fits || count >= self.count || (count > 0 && more > self.share) {
+            if !fits || count >= self.count || (count > 0 && !more.fits(self.share)) {
                 *part = None;
                 return;
             }
@@ -119,7 +119,7 @@ impl BlockBuilder {
         } else if !fits {
             return;
         }
-        self.free = self.free.saturating_sub(bytes);
+        self.free = self.free.minus(size);
         self.names.insert(id);
         self.chosen.push(BatchRef { id, author, batch_seq: entry.header().batch_seq });
     }
@@ -134,7 +134,7 @@ pub(crate) fn validate(
 ) -> Availability {
     let mut missing = Vec::new();
     let mut names = BTreeSet::new();
-    let mut bytes = 0_u64;
+    let mut size = Size::default();
     for one in batches {
         if !names.insert(one.id) {
             return refused("the block names a batch twice");
@@ -155,9 +155,9 @@ pub(crate) fn validate(
         if header.reg > params.anchor || params.height > readable_until(limits, header.reg) {
             return refused("the registry height of a batch is too old, or newer than the block's anchor");
         }
-        bytes = bytes.saturating_add(header.bytes.get());
-        if bytes > limits.block_bytes.into() && !planted(Fault::PayloadUnbounded) {
-            return refused("the batches exceed the size limit of a block");
+        size = size.plus(Size::of_batch(header));
+        if !size.fits(Size::block_max(limits)) && !planted(Fault::PayloadUnbounded) {
+            return refused("the batches exceed the bytes or the transactions of a block");
         }
     }
     missing.truncate(MISSING_MAX);

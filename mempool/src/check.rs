@@ -5,13 +5,13 @@
 //!
 //! | item | checked in a batch | also checked at admission |
 //! |---|---|---|
-//! | event | size, fields, content hash; a key with the role of its type; all signatures required at `reg`; custody | network, tenant and type match the key |
+//! | bundle | all signatures required at `reg`; for each event size, fields, content hash, custody, and the role of the key | network, tenant and each type match the key |
 //! | governance | signatures of k administrators at `reg` | |
 //! | evidence, report | signatures of an epoch that began by `reg` and ended at most a registry lag earlier | |
 //! | redrive | all signatures of an operator registered at `reg`; custody, if no replica has seen the event | |
 //!
 //! The additional checks refuse early the events that the executor would refuse. These checks do not apply to
-//! batches, because the state may change before execution.
+//! batches, because the state may change before execution. One faulty event fails its bundle, and the refusal names it.
 //!
 //! Cheap checks come first: size, decoding, registry, authorization, signatures. No check reads state newer
 //! than `reg`, and a replica that has not applied `reg` must wait.
@@ -20,22 +20,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, LogReport};
-use cybermesh_proto::event::{SignedEvent, Signer, verify_batch};
+use cybermesh_proto::event::{Bundle, SignedEvent, Signer, verify_batch};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, is_covered};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, Administrators, SignedGovernance, SignedRedrive};
-use cybermesh_proto::wire::{Bytes, Checked, Decoded, Received, Text, Verified};
-use cybermesh_proto::{BatchSeq, Code, Count, Digest, Epoch, Height, ItemId, Kid, Refusal};
+use cybermesh_proto::wire::{Checked, Decoded, Received, Text, Verified};
+use cybermesh_proto::{BatchSeq, Code, Digest, Epoch, Height, ItemId, Kid, Refusal};
 
 use crate::checked::{
     BatchDraft, CheckedBatch, CheckedItem, ItemInfo, Lane, Owner, Rechecked, UnsignedBatch,
 };
 use crate::rules::{
-    KnownKey, PastCommittee, Registry, Rules, Unreadable, batch_bytes_max, bytes, fresh_until,
-    item_bytes_max, readable_until,
+    KnownKey, PastCommittee, Registry, Rules, Size, Unreadable, bytes, fresh_until, item_bytes_max,
+    readable_until,
 };
 
 /// The signatures of 256 items are verified together. Larger groups are no faster.
@@ -105,12 +105,13 @@ impl<'a> Checker<'a> {
                 format!("the batch names the unknown epoch {}", header.epoch),
             ));
         };
-        let max = batch_bytes_max(&self.rules.limits, committee.set.n());
-        if header.bytes.get() > max {
-            return Err(refused(
-                Code::BatchItems,
-                format!("the batch has {} bytes; the limit is {max}", header.bytes),
-            ));
+        let (size, max) = (Size::of_batch(header), Size::batch_max(&self.rules.limits, committee.set.n()));
+        if !size.fits(max) {
+            let note = format!(
+                "the batch has {} transactions and {} bytes; the limits are {} and {}",
+                size.transactions, size.bytes, max.transactions, max.bytes
+            );
+            return Err(refused(Code::BatchItems, note));
         }
         let mut info = Vec::with_capacity(batch.get().items.len());
         for chunk in batch.get().items.chunks(CHUNK_ITEMS) {
@@ -126,7 +127,7 @@ impl<'a> Checker<'a> {
     /// Checks the items of a draft against the draft's registry height, and builds the batch header.
     ///
     /// A key may have been revoked since its item was admitted, and every replica would then refuse the
-    /// batch. The earlier result is reused if the key's registry entry has not changed. An event with a chain
+    /// batch. The earlier result is reused if the key's registry entry has not changed. A bundle with a chain
     /// of custody depends on several entries, so it is always checked again.
     ///
     /// `number` must exceed every batch number that this author has used.
@@ -149,7 +150,7 @@ impl<'a> Checker<'a> {
             epoch: draft.epoch,
             batch_seq: number,
             reg: draft.reg,
-            count: Count::new(bytes(items.len())),
+            count: Batch::transaction_count(&items),
             bytes: Batch::item_bytes(&items),
             root: Batch::root(&items),
         };
@@ -181,10 +182,10 @@ struct RegistryView<'a> {
     keys: BTreeMap<Kid, Option<Arc<KnownKey>>>,
 }
 
-/// An item that has passed all checks except the signatures of events, which are verified in groups.
+/// An item that has passed all checks except the signatures of bundles, which are verified in groups.
 enum Prechecked {
     Done(ItemInfo),
-    Event(Box<SignedEvent>, Arc<KnownKey>),
+    Bundle(Bundle, Arc<KnownKey>),
 }
 
 impl RegistryView<'_> {
@@ -202,27 +203,27 @@ impl RegistryView<'_> {
     }
 
     fn check_chunk(&mut self, items: &[Item], purpose: Purpose) -> Vec<Result<ItemInfo, CheckError>> {
-        let (mut events, mut keys) = (Vec::new(), Vec::new());
+        let (mut bundles, mut keys) = (Vec::new(), Vec::new());
         let mut done = Vec::with_capacity(items.len());
         for item in items {
             done.push(match self.precheck(item, purpose) {
                 Ok(Prechecked::Done(info)) => Ok(Some(info)),
-                Ok(Prechecked::Event(event, key)) => {
-                    events.push(*event);
+                Ok(Prechecked::Bundle(bundle, key)) => {
+                    bundles.push(bundle);
                     keys.push(key);
                     Ok(None)
                 }
                 Err(error) => Err(error),
             });
         }
-        let signers = keys.iter().map(|key| Signer { bundle: &key.bundle, demand: key.demand });
-        let verified = verify_batch(events.into_iter().zip(signers).collect(), self.checker.signatures);
+        let signers = keys.iter().map(|key| Signer { key_list: &key.key_list, demand: key.demand });
+        let verified = verify_batch(bundles.into_iter().zip(signers).collect(), self.checker.signatures);
         let mut verified = verified.into_iter().zip(&keys);
-        let mut event = || match verified.next() {
-            Some((result, key)) => self.event_info(result?.into_inner(), key),
+        let mut next_bundle = || match verified.next() {
+            Some((result, key)) => self.bundle_info(result?.get(), key),
             None => Err(Unreadable("the signature verifier returned too few results".into()).into()),
         };
-        done.into_iter().map(|one| one?.map_or_else(&mut event, Ok)).collect()
+        done.into_iter().map(|one| one?.map_or_else(&mut next_bundle, Ok)).collect()
     }
 
     fn precheck(&mut self, item: &Item, purpose: Purpose) -> Result<Prechecked, CheckError> {
@@ -230,11 +231,15 @@ impl RegistryView<'_> {
         if !self.checker.rules.supports(kind) {
             return Err(refused(Code::BatchKind, kind.name()));
         }
-        if length > item_bytes_max(&self.checker.rules.limits) {
-            return Err(refused(too_large(kind), format!("the item has {length} bytes")));
+        let max = item_bytes_max(&self.checker.rules.limits);
+        if length > max {
+            return Err(refused(
+                too_large(kind),
+                format!("the item has {length} bytes; the limit of this chain is {max}"),
+            ));
         }
         match item {
-            Item::Event(bytes) => self.precheck_event(bytes.share(), purpose),
+            Item::Event(bytes) => self.precheck_bundle(bytes.bundle()?, purpose),
             Item::Governance(bytes) => self.governance(bytes.as_slice()).map(Prechecked::Done),
             Item::Redrive(bytes) => self.redrive(bytes.as_slice()).map(Prechecked::Done),
             Item::Evidence(bytes) => {
@@ -252,24 +257,29 @@ impl RegistryView<'_> {
         }
     }
 
-    fn precheck_event(&mut self, bytes: Bytes, purpose: Purpose) -> Result<Prechecked, CheckError> {
-        let signed = SignedEvent::decode_shared(bytes)?;
-        self.check_event_size(&signed)?;
-        let role = Role::of_event(&signed.event().r#type);
-        if role == Role::Agent && signed.event_bytes().len() > AGENT_EVENT_BYTES_MAX {
+    fn precheck_bundle(&mut self, bundle: &Bundle, purpose: Purpose) -> Result<Prechecked, CheckError> {
+        for signed in bundle.events() {
+            self.check_event_size(signed).map_err(|error| at_event(error, signed))?;
+        }
+        // An agent's event is alone in its bundle, so all events need the same role.
+        let first = bundle.first();
+        let role = Role::of_event(&first.event().r#type);
+        if role == Role::Agent && first.event_bytes().len() > AGENT_EVENT_BYTES_MAX {
             return Err(refused(Code::EventTooLarge, "an agent's event has at most 16 KiB"));
         }
-        let key = self.key(signed.producer(), role)?;
+        let key = self.key(first.producer(), role)?;
         if purpose == Purpose::Admission {
-            let event = signed.event();
-            if !is_covered(key.types.iter().map(Text::as_str), &event.r#type) {
-                return Err(refused(Code::AuthzDenyType, "the key may not sign this type"));
+            let may_sign =
+                |signed: &SignedEvent| is_covered(key.types.iter().map(Text::as_str), &signed.event().r#type);
+            if let Some(signed) = bundle.events().iter().find(|signed| !may_sign(signed)) {
+                return Err(at_event(refused(Code::AuthzDenyType, "the key may not sign this type"), signed));
             }
+            let event = first.event();
             if event.tenant != *key.tenant || event.network != self.checker.rules.network {
                 return Err(refused(Code::AuthzDenyTenant, self.describe_mismatch(event, &key.tenant)));
             }
         }
-        Ok(Prechecked::Event(Box::new(signed), key))
+        Ok(Prechecked::Bundle(bundle.clone(), key))
     }
 
     /// Describes how an event's tenant or network differs from the allowed value.
@@ -293,17 +303,20 @@ impl RegistryView<'_> {
         Ok(())
     }
 
-    fn event_info(&mut self, signed: SignedEvent, key: &KnownKey) -> Result<ItemInfo, CheckError> {
-        let has_custody = self.check_custody(&signed)?;
-        let (tenant, kid) = (key.tenant.clone(), signed.producer());
+    fn bundle_info(&mut self, bundle: &Bundle, key: &KnownKey) -> Result<ItemInfo, CheckError> {
+        let (mut lane, mut has_custody) = (Lane::Low, false);
+        for signed in bundle.events() {
+            has_custody |= self.check_custody(signed).map_err(|error| at_event(error, signed))?;
+            lane = lane.min(Lane::of(ItemKind::Event, signed.event().severity_id));
+        }
+        let (tenant, kid) = (key.tenant.clone(), bundle.seal().producer());
         // Blocks without events still count as time, so deferred acknowledgements would make every agent unreachable.
-        let (lane, owner) = if signed.event().r#type == AGENT_ENFORCED {
+        let (lane, owner) = if bundle.first().event().r#type == AGENT_ENFORCED {
             (Lane::System, Owner::Agent(tenant, kid))
         } else {
-            (Lane::of(ItemKind::Event, signed.event().severity_id), Owner::Key(tenant, kid))
+            (lane, Owner::Key(tenant, kid))
         };
-        let info = ItemInfo::new(signed.id(), lane, owner, self.reg);
-        Ok(ItemInfo { event: Some(Arc::new(signed)), has_custody, ..info })
+        Ok(ItemInfo { has_custody, ..ItemInfo::new(bundle.id(), lane, owner, self.reg) })
     }
 
     /// Checks the chain of custody and returns whether the event has one. A custodian is a registered key of
@@ -318,10 +331,10 @@ impl RegistryView<'_> {
             if let Some(kid) = kid
                 && let Some(key) = self.find(kid)?
             {
-                custodians.insert(kid, key.bundle.clone());
+                custodians.insert(kid, key.key_list.clone());
             }
         }
-        let custodian = |kid: &Kid| custodians.get(kid).map(|bundle| &**bundle);
+        let custodian = |kid: &Kid| custodians.get(kid).map(|key_list| &**key_list);
         signed.check_custody(custodian, self.checker.signatures)?;
         Ok(true)
     }
@@ -349,7 +362,7 @@ impl RegistryView<'_> {
         let unknown = || Refusal::new(Code::RedriveField, "operator");
         let operator = Digest::from_slice(&signed.redrive().operator).map(Kid).ok_or_else(unknown)?;
         let key = self.key(operator, Role::Service)?;
-        signed.verify(self.checker.rules.chain, &key.bundle, self.checker.signatures)?;
+        signed.verify(self.checker.rules.chain, &key.key_list, self.checker.signatures)?;
         let owner = Owner::Key(key.tenant.clone(), operator);
         let lane = Lane::of(ItemKind::Redrive, 0);
         // A rejected event was already checked in its batch, and the keys of its custodians may have been
@@ -406,6 +419,13 @@ impl RegistryView<'_> {
 
 fn refused(code: Code, note: impl Into<std::borrow::Cow<'static, str>>) -> CheckError {
     CheckError::Refused(Refusal::new(code, note))
+}
+
+fn at_event(error: CheckError, signed: &SignedEvent) -> CheckError {
+    match error {
+        CheckError::Refused(refusal) => refusal.at_event(signed.index(), signed.seal().count()).into(),
+        other => other,
+    }
 }
 
 fn at_item(error: CheckError, number: usize) -> CheckError {

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use cybermesh_executor::rows::{Key, Usage};
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::wire::{Bytes, List, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, Kid, Refusal, ValidatorIndex};
 
-use crate::rules::bytes;
+use crate::rules::{Size, bytes};
 
 /// The priority class of an item. Events and redrives share batches by the weight of their lanes. System
 /// items have separate batches, so that they can be ordered while events cannot.
@@ -91,32 +91,32 @@ pub(crate) struct ItemInfo {
     pub(crate) id: ItemId,
     pub(crate) lane: Lane,
     pub(crate) owner: Owner,
-    /// The decoded event, which the executor uses again. Other kinds are rare, so the executor decodes them itself.
-    pub(crate) event: Option<Arc<SignedEvent>>,
     /// Whether the item has a chain of custody, which depends on further keys.
     pub(crate) has_custody: bool,
     /// The registry height against which the item was checked.
     pub(crate) reg: Height,
     /// The weight of the tenant in the fair queue.
     pub(crate) weight: u8,
-    /// The quotas of policies that apply to the event. Only submitted events have any.
+    /// The quotas of policies that apply to events of the bundle. Only submitted bundles have any.
     pub(crate) charges: Vec<Charge>,
 }
 
 impl ItemInfo {
-    /// Describes an item that is no event, and to which no policy applies.
+    /// Describes an item to which no policy applies.
     pub(crate) const fn new(id: ItemId, lane: Lane, owner: Owner, reg: Height) -> Self {
-        Self { id, lane, owner, event: None, has_custody: false, reg, weight: 1, charges: Vec::new() }
+        Self { id, lane, owner, has_custody: false, reg, weight: 1, charges: Vec::new() }
     }
 }
 
-/// A quota that applies to an event, with the chain's usage at the time of the submission.
+/// A quota that applies to events of a bundle, with the chain's usage at the time of the submission.
 #[derive(Clone, Debug)]
 pub(crate) struct Charge {
     /// The key of the usage in the state.
     pub(crate) key: Key,
     pub(crate) usage: Usage,
     pub(crate) now_ms: u64,
+    /// The position of each such event, and the bytes that the chain charges for it.
+    pub(crate) events: Vec<(u8, u64)>,
 }
 
 /// The party whose quota an item uses.
@@ -130,17 +130,6 @@ pub(crate) enum Owner {
     Administrators,
     /// The author of a report, or the offender that evidence names.
     Validator(Epoch, ValidatorIndex),
-}
-
-/// The position of an event in its producer's stream. Only one event can use a position.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct StreamPosition {
-    /// The key ID of the producer.
-    pub producer: Kid,
-    /// The producer's stream.
-    pub stream: u32,
-    /// The sequence number in that stream.
-    pub seq: u64,
 }
 
 /// A batch with a valid author's signature and valid items. The batch is not necessarily on disk.
@@ -177,6 +166,15 @@ impl CheckedItem {
         self.0.info.id
     }
 
+    /// Returns the IDs that get outcomes: those of a bundle's events, or else the ID of the item.
+    #[must_use]
+    pub fn ids(&self) -> Vec<ItemId> {
+        match self.item().bundle() {
+            Some(bundle) => bundle.events().iter().map(|signed| signed.id()).collect(),
+            None => vec![self.id()],
+        }
+    }
+
     /// Returns the lane of the item.
     #[must_use]
     pub fn lane(&self) -> Lane {
@@ -186,18 +184,21 @@ impl CheckedItem {
     /// Returns the event, if the item is an enrolment or an acknowledgement.
     #[must_use]
     pub fn agent_event(&self) -> Option<&SignedEvent> {
-        self.0.info.event.as_deref().filter(|signed| Role::of_event(&signed.event().r#type) == Role::Agent)
+        let first = self.item().bundle().map(Bundle::first);
+        first.filter(|signed| Role::of_event(&signed.event().r#type) == Role::Agent)
     }
 
-    /// Returns the stream position of a producer's event, or `None` for other items.
+    /// Names the event at `index` in a refusal, if the item is a bundle.
     #[must_use]
-    pub fn position(&self) -> Option<StreamPosition> {
-        if self.agent_event().is_some() {
-            return None;
+    pub fn blame(&self, refusal: Refusal, index: u8) -> Refusal {
+        match self.item().bundle() {
+            Some(bundle) => refusal.at_event(index, bundle.events().len()),
+            None => refusal,
         }
-        let signed = self.0.info.event.as_ref()?;
-        let event = signed.event();
-        Some(StreamPosition { producer: signed.producer(), stream: event.stream, seq: event.seq })
+    }
+
+    pub(crate) fn size(&self) -> Size {
+        Size { transactions: bytes(self.item().transaction_count()), bytes: self.bytes() }
     }
 
     /// Returns the length of the item in bytes.
@@ -239,11 +240,6 @@ impl CheckedBatch {
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
-    }
-
-    /// Returns the decoded event of each item, or `None` for an item of another kind.
-    pub fn events(&self) -> impl Iterator<Item = Option<Arc<SignedEvent>>> {
-        self.info.iter().map(|info| info.event.clone())
     }
 
     /// Returns a copy of each item.

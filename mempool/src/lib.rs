@@ -9,6 +9,9 @@
 //!                          batch of a peer ─▶ check ────┴▶ write ─▶ vote
 //! ```
 //!
+//! A bundle is one item, which the pool accepts, packs and drops whole. Limits count *transactions*: the events of
+//! bundles, and the other items.
+//!
 //! **Promises**
 //! - The pool accepts only checked items and batches. The result of a batch check depends only on the batch
 //!   and on the state at the registry height in its header, so all replicas agree on it.
@@ -20,7 +23,7 @@
 //!
 //! **Refusals.** An invalid item gets the code of the rule that it breaks. An item beyond the pool's memory gets
 //! `mempool.full` or `mempool.share`, and an event beyond a policy's quota gets `quota.exceeded`. A block with too many
-//! bytes, or with stale batches or batches of another epoch, gets `block.share`.
+//! bytes or transactions, or with stale batches or batches of another epoch, gets `block.share`.
 //!
 //! **Limits** are declared beside the data that they bound. `docs/internals/mempool.md` lists them.
 //!
@@ -65,7 +68,7 @@ mod rules;
 
 pub use block::{Availability, BlockParams};
 pub use check::{CheckError, Checker};
-pub use checked::{BatchDraft, CheckedBatch, CheckedItem, Lane, Rechecked, StreamPosition, UnsignedBatch};
+pub use checked::{BatchDraft, CheckedBatch, CheckedItem, Lane, Rechecked, UnsignedBatch};
 pub use disk::DiskSpace;
 pub use machine::{BatchData, BatchMachine, BlockSummary, Effect, Input, Source, Start};
 pub use own::{Admission, DroppedItem};

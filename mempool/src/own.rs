@@ -9,16 +9,17 @@
 use std::collections::BTreeMap;
 
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{BatchId, Code, Epoch, Height, ItemId, Refusal, TimeUs};
+use cybermesh_proto::{BatchId, Class, Code, Epoch, Height, ItemId, Refusal, TimeUs};
 
 use crate::checked::{CheckedBatch, CheckedItem, Lane};
 use crate::queue::{Arrival, Lanes, Queue, QueueEntry};
 use crate::quota::{PoolSettings, Quota};
+use crate::rules::Size;
 
 /// At most 65,536 dropped items wait for the caller to collect them. Beyond that, the pool accepts no items.
 const DROPPED_MAX: usize = 64 * 1024;
 
-/// The window of undecided event batches starts at 512 KiB, or up to a thousand events. Batches are decided
+/// The window of undecided event batches starts at 512 KiB, or up to 512 events. Batches are decided
 /// in packing order, so a small window keeps the waiting items in the fair queue.
 const WINDOW_FIRST: u64 = 512 * 1024;
 
@@ -33,11 +34,13 @@ pub enum Admission {
     Refused(Refusal),
 }
 
-/// An accepted item that has left the pool without a final outcome. The submitter may send it again.
+/// An accepted item that has left the pool before all its outcomes were final. The submitter may send it again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DroppedItem {
     /// The ID of the item.
     pub id: ItemId,
+    /// Those of [`CheckedItem::ids`] to which the item has given no final outcome.
+    pub ids: Vec<ItemId>,
     /// The reason, whose code may be the non-final outcome of this node's copy.
     pub reason: Refusal,
 }
@@ -91,7 +94,7 @@ pub(crate) struct OwnItems {
     /// The bytes by which the window has grown beyond [`WINDOW_FIRST`].
     window: u64,
     numbers: Arrival,
-    /// The count and bytes of the items in each lane.
+    /// The transactions and bytes of the items in each lane.
     pub(crate) lanes: BTreeMap<Lane, (u64, u64)>,
     pub(crate) dropped: Vec<DroppedItem>,
 }
@@ -119,8 +122,8 @@ impl OwnItems {
         let id = item.id();
         let number = self.number();
         self.quota(item.lane()).charge(&item);
-        let (items, bytes) = self.lanes.entry(item.lane()).or_default();
-        *items = items.saturating_add(1);
+        let (transactions, bytes) = self.lanes.entry(item.lane()).or_default();
+        *transactions = transactions.saturating_add(item.size().transactions);
         *bytes = bytes.saturating_add(item.bytes());
         if stage == Stage::Waiting {
             self.queue.push(item.info(), QueueEntry::new(number, &item));
@@ -137,18 +140,18 @@ impl OwnItems {
         self.numbers
     }
 
-    /// Takes items for a draft from the queue, up to the given count and bytes.
-    pub(crate) fn pack(&mut self, lanes: Lanes, (count, bytes): (usize, u64)) -> Vec<CheckedItem> {
+    /// Takes items for a draft from the queue, up to the size `max`.
+    pub(crate) fn pack(&mut self, lanes: Lanes, max: Size) -> Vec<CheckedItem> {
         let draft = self.number();
         let mut items = Vec::new();
-        let mut free = bytes;
-        while items.len() < count {
+        let mut free = max;
+        loop {
             let mut next = self.queue.pop(lanes, free);
             if next.is_none() && planted(Fault::SystemItemsBehindEvents) {
                 next = self.queue.pop(Lanes::Events, free);
             }
             let Some(queued) = next else { break };
-            free = free.saturating_sub(queued.bytes);
+            free = free.minus(queued.size);
             if let Some(entry) = self.entries.get_mut(&queued.id) {
                 entry.stage = Stage::Packing(draft);
                 items.push(entry.item.clone());
@@ -196,7 +199,7 @@ impl OwnItems {
         }
         let resend_at = later(now, pause);
         let system = batch.is_system();
-        let bytes = header.bytes.get();
+        let bytes = Size::of_batch(header).weighted_bytes();
         self.batches.insert(id, OwnBatch { items: ids, freshness, system, bytes, resend_at, pause });
     }
 
@@ -211,7 +214,7 @@ impl OwnItems {
         }
     }
 
-    /// Returns the bytes of events that may be in undecided batches.
+    /// Returns the weighted bytes of events that may be in undecided batches.
     pub(crate) const fn window(&self) -> u64 {
         self.window.saturating_add(WINDOW_FIRST)
     }
@@ -263,39 +266,45 @@ impl OwnItems {
     }
 
     /// Removes an item and releases its quota.
-    pub(crate) fn remove(&mut self, id: &ItemId) -> bool {
-        let Some(entry) = self.entries.remove(id) else { return false };
+    pub(crate) fn remove(&mut self, id: &ItemId) -> Option<CheckedItem> {
+        let entry = self.entries.remove(id)?;
         let info = entry.item.info();
         if entry.stage == Stage::Waiting {
             self.queue.remove(info, entry.number);
         }
         self.quota(info.lane).release(&entry.item);
-        let (items, bytes) = self.lanes.entry(info.lane).or_default();
-        *items = items.saturating_sub(1);
+        let (transactions, bytes) = self.lanes.entry(info.lane).or_default();
+        *transactions = transactions.saturating_sub(entry.item.size().transactions);
         *bytes = bytes.saturating_sub(entry.item.bytes());
         self.leave_stage(entry.stage);
-        true
+        Some(entry.item)
     }
 
-    /// Counts a pooled event against its quotas, although the chain did not.
-    pub(crate) fn bill(&mut self, id: &ItemId) {
+    /// Counts those events of a pooled bundle against their quotas that the chain did not count, given their outcomes.
+    pub(crate) fn bill(&mut self, id: &ItemId, codes: &[Code]) {
         if let Some(entry) = self.entries.get(id) {
-            self.events.undecided.bill(&entry.item);
+            self.events.undecided.bill(&entry.item, codes);
         }
     }
 
     /// Removes an item without a final outcome, and records it for its submitter.
     pub(crate) fn drop_item(&mut self, id: ItemId, reason: Refusal) {
-        if self.remove(&id) {
-            self.dropped.push(DroppedItem { id, reason });
+        if let Some(item) = self.remove(&id) {
+            self.dropped.push(DroppedItem { id, ids: item.ids(), reason });
         }
     }
 
-    /// Handles a non-final outcome. The item is dropped only if the failed copy was in this node's own batch.
-    pub(crate) fn failed(&mut self, id: ItemId, batch: Option<BatchId>, reason: Refusal) {
+    /// Handles a copy with a non-final outcome. The item is dropped only if the copy was in this node's own batch.
+    pub(crate) fn failed(&mut self, id: ItemId, batch: Option<BatchId>, codes: &[Code]) {
+        let is_open = |code: &Code| code.class() != Class::Final;
+        let Some((index, &code)) = (0..=u8::MAX).zip(codes).find(|(_, code)| is_open(code)) else { return };
         let own = self.entries.get(&id).is_some_and(|entry| batch.map(Stage::Batched) == Some(entry.stage));
-        if own {
-            self.drop_item(id, reason);
+        if own && let Some(item) = self.remove(&id) {
+            let reason =
+                Refusal::new(code, "this copy of the item had no effect; the item may be submitted again");
+            let open = item.ids().into_iter().zip(codes).filter(|(_, code)| is_open(code));
+            let ids = open.map(|(id, _)| id).collect();
+            self.dropped.push(DroppedItem { id, ids, reason: item.blame(reason, index) });
         }
     }
 

@@ -1,16 +1,17 @@
 //! The in-memory pool of submitted items and available batches, which [`crate::BatchMachine`] owns.
 //!
-//! **Packing.** A node without undecided batches packs an item at once. Each undecided own batch delays the
-//! next one by another [`PoolSettings::linger`], unless that batch is full. Batches are therefore small on an
-//! idle node and large under load. A few critical events skip this wait, and pass a full window.
+//! **Packing.** A node packs one batch of events for each block, just before the next proposal. Batches therefore grow
+//! with the pace of blocks. An idle node packs at once, and so does a node with a full batch. A few critical events skip
+//! the wait, and pass a full window.
 //!
 //! **Time.** The caller passes the microseconds of a monotonic clock. The pool uses only differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cybermesh_executor::applied::DecidedItem;
 use cybermesh_executor::view::{View, ViewError};
 use cybermesh_proto::consensus::{Batch, BatchRef, Evidence};
-use cybermesh_proto::limits::BATCH_ITEMS_MAX;
+use cybermesh_proto::event::Bundle;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{
@@ -25,8 +26,10 @@ use crate::index::{BatchIndex, RecentIds, Status};
 use crate::own::{Admission, DroppedItem, OwnItems, later};
 use crate::queue::Lanes;
 use crate::quota::{PoolSettings, micros};
-use crate::rules::{batch_bytes_max, fresh_until, push_horizon};
+use crate::rules::{Size, bytes, fresh_until, push_horizon};
 
+/// The pool expects a block every 20 ms until consensus reports its pace.
+const PACE_FIRST_US: u64 = 20_000;
 /// At most 32 own event batches are undecided. This limit is half of the push window, so peers never decline
 /// a push because the window is full.
 const EVENT_BATCHES_MAX: usize = 32;
@@ -47,7 +50,7 @@ const SYSTEM_BATCHES_MAX: usize = 4;
 const WINDOW_BATCHES: usize = 64;
 /// The undecided pushes of an author may total 2 blocks' worth of bytes. An honest author stops at 1.
 const WINDOW_BLOCKS: u64 = 2;
-/// The pool remembers 65,536 final items and as many ordered batches, or several seconds of full load.
+/// The pool remembers 65,536 final items and as many ordered batches, or at least several seconds of full load.
 /// Admission finds older items in the state.
 const DECIDED_MAX: usize = 64 * 1024;
 /// At most 8 batches are pushed again at once.
@@ -56,20 +59,35 @@ const RESENDS_MAX: usize = 8;
 const RESEND_BACKOFF_MAX: u64 = 32;
 
 /// The outcome of one item of an applied block.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ItemOutcome {
     /// The ID of the item.
     pub id: ItemId,
-    /// The outcome code.
-    pub code: Code,
+    /// The outcome of each event of a bundle, or the only outcome of another item.
+    pub codes: Vec<Code>,
     /// The index, within the block, of the batch that contained this copy.
     pub batch: u32,
+}
+
+impl ItemOutcome {
+    /// Groups the outcomes of a block's transactions by the items of its batches.
+    #[must_use]
+    pub fn of_block<'a>(batches: impl IntoIterator<Item = &'a Batch>, decided: &[DecidedItem]) -> Vec<Self> {
+        let (mut outcomes, mut rest) = (Vec::new(), decided);
+        for item in batches.into_iter().flat_map(|batch| batch.items.iter()) {
+            let Some(own @ [first, ..]) = rest.split_off(..item.transaction_count()) else { break };
+            let codes = own.iter().filter_map(|decided| Code::from_number(decided.outcome)).collect();
+            let id = item.bundle().map_or(first.id, Bundle::id);
+            outcomes.push(Self { id, codes, batch: first.batch });
+        }
+        outcomes
+    }
 }
 
 /// The contents of the pool, for metrics.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PoolLoad {
-    /// The count and bytes of the accepted items without a final outcome, by lane.
+    /// The transactions and bytes of the accepted items without a final outcome, by lane.
     pub lanes: BTreeMap<Lane, (u64, u64)>,
     /// The number of undecided own batches, including drafts.
     pub own_batches: usize,
@@ -90,6 +108,10 @@ pub struct Pool {
     certified: Height,
     /// The time at which the newest block with payload arrived.
     pub(crate) last_block: TimeUs,
+    /// The time at which this node packed its newest batch of events.
+    last_batch: TimeUs,
+    /// The expected time between two blocks with payload.
+    pub(crate) pace_us: u64,
     /// The time at which the pace allows the next batch for critical events.
     urgent_at: TimeUs,
     pub(crate) disk: DiskSpace,
@@ -115,6 +137,8 @@ impl Pool {
             applied: Height::ZERO,
             certified: Height::ZERO,
             last_block: TimeUs::ZERO,
+            last_batch: TimeUs::ZERO,
+            pace_us: PACE_FIRST_US,
             urgent_at: TimeUs::ZERO,
             disk: DiskSpace::Ample,
             own: OwnItems::default(),
@@ -183,12 +207,14 @@ impl Pool {
                 lanes = Lanes::Events;
             }
         }
-        let max = (BATCH_ITEMS_MAX, batch_bytes_max(&self.settings.limits, self.n));
-        let items = self.own.pack(lanes, max);
+        if lanes == Lanes::Events {
+            self.last_batch = now;
+        }
+        let items = self.own.pack(lanes, Size::batch_max(&self.settings.limits, self.n));
         (!items.is_empty()).then_some(BatchDraft { epoch: self.epoch, author, reg: self.certified, items })
     }
 
-    /// Returns the bytes of events that may be in undecided own batches.
+    /// Returns the weighted bytes of events that may be in undecided own batches.
     fn window(&self) -> u64 {
         self.own.window().min(self.settings.limits.block_bytes.into())
     }
@@ -219,15 +245,22 @@ impl Pool {
             return None;
         }
         let since = self.own.since(self.own.queue.oldest()?)?;
-        let (count, bytes) = self.own.queue.events();
-        if count >= BATCH_ITEMS_MAX || bytes >= batch_bytes_max(limits, self.n) {
+        if !self.own.queue.size().fits(Size::batch_max(limits, self.n)) {
             return Some(since);
         }
-        let others = u64::try_from(in_flight.batches).unwrap_or(u64::MAX);
-        let lingered = later(since, micros(self.settings.linger).saturating_mul(others));
+        Some(since.max(self.next_slot(since, in_flight.batches)))
+    }
+
+    /// Returns the time of the batch for the next block, given the arrival of the oldest waiting event.
+    fn next_slot(&self, since: TimeUs, undecided: usize) -> TimeUs {
+        if undecided > 0 && self.last_batch > self.last_block {
+            // The last batch still waits for a block. Without blocks, the batches become ever rarer.
+            return later(self.last_batch, self.pace_us.saturating_mul(bytes(undecided)));
+        }
+        // A third of the pace remains for the push and its check.
+        let delay = (self.pace_us / 3).saturating_mul(2);
         // An event waits for at most one more block, even if blocks come in quick succession.
-        let after_block = micros(self.settings.after_block);
-        Some(lingered.max(later(self.last_block.min(later(since, after_block)), after_block)))
+        later(self.last_block.min(later(since, delay)), delay)
     }
 
     /// Adds an own batch, and adopts its items if it dates from before a restart. If the
@@ -353,30 +386,20 @@ impl Pool {
         self.index.release(blocks);
     }
 
-    /// Processes an applied block. Items with a final outcome leave the pool. A non-final outcome drops an
+    /// Processes an applied block. An item leaves the pool if all its outcomes are final. A non-final outcome drops an
     /// item only if the failed copy was in this node's own batch.
     pub fn applied(&mut self, height: Height, batches: &[BatchRef], outcomes: &[ItemOutcome]) {
-        for one in outcomes {
-            match one.code {
-                Code::GovernanceApplied => self.allowances = Allowances::default(),
-                Code::EventSeqUsed
-                | Code::EventSeqTaken
-                | Code::EventBeyondSpan
-                | Code::EventTooManyStreams => {
-                    self.own.bill(&one.id);
-                }
-                _ => {}
+        for ItemOutcome { id, codes, batch } in outcomes {
+            if codes.contains(&Code::GovernanceApplied) {
+                self.allowances = Allowances::default();
             }
-            if one.code.class() == Class::Final {
-                self.finals.insert(one.id);
-                self.own.remove(&one.id);
+            self.own.bill(id, codes);
+            if codes.iter().all(|code| code.class() == Class::Final) {
+                self.finals.insert(*id);
+                self.own.remove(id);
             } else {
-                let batch = usize::try_from(one.batch).ok().and_then(|batch| batches.get(batch));
-                let reason = Refusal::new(
-                    one.code,
-                    "this copy of the item had no effect; the item may be submitted again",
-                );
-                self.own.failed(one.id, batch.map(|batch| batch.id), reason);
+                let batch = usize::try_from(*batch).ok().and_then(|batch| batches.get(batch));
+                self.own.failed(*id, batch.map(|batch| batch.id), codes);
             }
         }
         for batch in batches {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use cybermesh_proto::{ItemId, Kid};
 
 use crate::checked::{CheckedItem, ItemInfo, Lane, Owner};
+use crate::rules::Size;
 
 /// The arrival number of an item. A requeued item keeps its number and therefore its position.
 pub(crate) type Arrival = u64;
@@ -19,14 +20,14 @@ pub(crate) type Arrival = u64;
 pub(crate) struct QueueEntry {
     pub(crate) number: Arrival,
     pub(crate) id: ItemId,
-    pub(crate) bytes: u64,
+    pub(crate) size: Size,
     /// The weight that the item's tenant had at the item's admission.
     weight: u8,
 }
 
 impl QueueEntry {
     pub(crate) fn new(number: Arrival, item: &CheckedItem) -> Self {
-        Self { number, id: item.id(), bytes: item.bytes(), weight: item.info().weight }
+        Self { number, id: item.id(), size: item.size(), weight: item.info().weight }
     }
 }
 
@@ -51,8 +52,8 @@ pub(crate) struct Queue {
     ages: BTreeMap<Arrival, ItemId>,
     /// The events of the critical lane by age.
     critical: BTreeMap<Arrival, ItemId>,
-    /// Bytes of events and redrives.
-    bytes: u64,
+    /// The size of all bundles and redrives.
+    size: Size,
 }
 
 impl Queue {
@@ -67,7 +68,7 @@ impl Queue {
         if info.lane == Lane::Critical {
             self.critical.insert(queued.number, queued.id);
         }
-        self.bytes = self.bytes.saturating_add(queued.bytes);
+        self.size = self.size.plus(queued.size);
     }
 
     /// Removes an item if it is queued.
@@ -82,11 +83,11 @@ impl Queue {
         self.on_removed(found);
     }
 
-    /// Takes the next item of these lanes, unless it is larger than `max` bytes.
-    pub(crate) fn pop(&mut self, lanes: Lanes, max: u64) -> Option<QueueEntry> {
+    /// Takes the next item of these lanes, unless it is larger than `max`.
+    pub(crate) fn pop(&mut self, lanes: Lanes, max: Size) -> Option<QueueEntry> {
         let first = |fifo: &mut Fifo| {
             let next = fifo.first_entry()?;
-            if next.get().bytes > max { None } else { Some(next.remove()) }
+            if next.get().size.fits(max) { Some(next.remove()) } else { None }
         };
         let from_tenant = |producers: &mut Producers| producers.serve(|_, _| 1, first);
         let from_lane = |tenants: &mut Tenants| tenants.serve(|_, queued| queued.weight.into(), from_tenant);
@@ -103,7 +104,7 @@ impl Queue {
         if let Some(queued) = queued {
             self.ages.remove(&queued.number);
             self.critical.remove(&queued.number);
-            self.bytes = self.bytes.saturating_sub(queued.bytes);
+            self.size = self.size.minus(queued.size);
         }
     }
 
@@ -122,9 +123,9 @@ impl Queue {
         self.system.first_key_value().map(|(_, queued)| queued.id)
     }
 
-    /// Returns the count and bytes of the queued events and redrives.
-    pub(crate) fn events(&self) -> (usize, u64) {
-        (self.ages.len(), self.bytes)
+    /// Returns the size of the queued bundles and redrives.
+    pub(crate) const fn size(&self) -> Size {
+        self.size
     }
 }
 
@@ -195,8 +196,12 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
         let (virtual_time, key) = self.order.first()?.clone();
         let (at, queue) = self.waiting.get_mut(&key)?;
         let taken = take(queue)?;
-        let steps =
-            taken.bytes.saturating_mul(STEPS).checked_div(weight(&key, &taken).into()).unwrap_or(u64::MAX);
+        let steps = taken
+            .size
+            .weighted_bytes()
+            .saturating_mul(STEPS)
+            .checked_div(weight(&key, &taken).into())
+            .unwrap_or(u64::MAX);
         *at = virtual_time.saturating_add(steps);
         self.order.remove(&(virtual_time, key.clone()));
         if queue.has_waiting() {

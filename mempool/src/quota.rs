@@ -20,12 +20,6 @@ use crate::rules::readable_until;
 const BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The pool keeps up to 8 MiB of system items: 60 of the largest transactions, or hundreds of reports.
 const SYSTEM_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// A batch waits 10 ms per undecided own batch. Even a tiny batch costs every node a millisecond, which
-/// dominates the latency under load.
-const LINGER: Duration = Duration::from_millis(10);
-/// A batch waits until 13 ms after the last block, and then just reaches the next leader, whose pace is 20 ms. Each
-/// author thus needs only one batch for each block.
-const AFTER_BLOCK: Duration = Duration::from_millis(13);
 /// An item waits at most 15 minutes for a batch. After that time, the submitter should try another node.
 const TTL: Duration = Duration::from_secs(15 * 60);
 /// An undecided batch is pushed again after 10 s. A peer that needs it requests it sooner, and resends add
@@ -37,15 +31,11 @@ const RESEND: Duration = Duration::from_secs(10);
 pub struct PoolSettings {
     /// The chain's limits.
     pub limits: Limits,
-    /// The capacity for events and redrives without a final outcome, in bytes. Each item counts 1 KiB
+    /// The capacity for events and redrives without a final outcome, in bytes. Each transaction counts 1 KiB
     /// beyond its size.
     pub bytes_max: u64,
     /// The capacity for system items, in bytes.
     pub system_bytes_max: u64,
-    /// The time that a batch waits for more items, per undecided own batch.
-    pub linger: Duration,
-    /// The time after a block in which the node packs no batch of events, unless the batch is full.
-    pub after_block: Duration,
     /// The longest time that an item may wait for a batch.
     pub ttl: Duration,
     /// The delay before an undecided batch is pushed again. The delay doubles with each push.
@@ -56,15 +46,7 @@ impl PoolSettings {
     /// Returns the settings that nodes use.
     #[must_use]
     pub const fn new(limits: Limits) -> Self {
-        Self {
-            limits,
-            bytes_max: BYTES_MAX,
-            system_bytes_max: SYSTEM_BYTES_MAX,
-            linger: LINGER,
-            after_block: AFTER_BLOCK,
-            ttl: TTL,
-            resend: RESEND,
-        }
+        Self { limits, bytes_max: BYTES_MAX, system_bytes_max: SYSTEM_BYTES_MAX, ttl: TTL, resend: RESEND }
     }
 }
 
@@ -73,8 +55,8 @@ pub(crate) fn micros(span: Duration) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Each item counts 1 KiB beyond its size, for its decoded fields and its queue entry.
-const ITEM_OVERHEAD: u64 = 1024;
+/// Each transaction counts 1 KiB beyond its size, for its decoded fields and its queue entry.
+const TRANSACTION_OVERHEAD: u64 = 1024;
 /// A tenant may use twice the share of a producer, which is two thirds of an otherwise empty pool.
 const TENANT_PARTS: u64 = 2;
 /// A report or a piece of evidence counts at least 16 KiB, whatever the signature scheme.
@@ -105,7 +87,7 @@ pub(crate) struct Quota {
 /// Returns the bytes that an item counts against the quota.
 fn cost(item: &CheckedItem) -> u64 {
     let least = if matches!(item.info().owner, Owner::Validator(..)) { SYSTEM_BYTES_MIN } else { 0 };
-    item.bytes().max(least).saturating_add(ITEM_OVERHEAD)
+    item.bytes().max(least).saturating_add(item.size().transactions.saturating_mul(TRANSACTION_OVERHEAD))
 }
 
 impl Quota {

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Committee, ItemKind};
+use cybermesh_proto::consensus::{BatchHeader, Committee, ItemKind};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{AdministratorSet, Limits, Role, TrustedGenesis};
-use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::limits::{
-    EVENT_TEXT_MAX, GOVERNANCE_BYTES_MAX, KEY_TYPES_MAX, SIGNED_EVENT_OVERHEAD_MAX,
+    BATCH_TRANSACTIONS_MAX, BLOCK_TRANSACTIONS_MAX, BUNDLE_EVENTS_MAX, EVENT_TEXT_MAX, GOVERNANCE_BYTES_MAX,
+    KEY_TYPES_MAX, SIGNED_EVENT_OVERHEAD_MAX,
 };
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{ChainId, Epoch, Height, Kid};
@@ -54,21 +55,70 @@ impl Rules {
     }
 }
 
-/// Returns the size limit of an item. A valid genesis allows at least this size for every batch.
+/// Returns the size limit of an item, and so of a bundle. A valid genesis allows at least this size for every batch.
 pub(crate) fn item_bytes_max(limits: &Limits) -> u64 {
     let event = u64::from(limits.event_bytes).saturating_add(bytes(SIGNED_EVENT_OVERHEAD_MAX));
     event.saturating_mul(2).saturating_add(REDRIVE_OVERHEAD).max(bytes(GOVERNANCE_BYTES_MAX))
 }
 
-/// Returns the size limit of a batch among `n` validators: 1/n of a block, but never less than the largest
-/// item.
-pub(crate) fn batch_bytes_max(limits: &Limits, n: usize) -> u64 {
-    block_share(limits, n).max(item_bytes_max(limits)).min(limits.batch_bytes.into())
+/// The two measures that limit batches and blocks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Size {
+    pub(crate) transactions: u64,
+    pub(crate) bytes: u64,
 }
 
-/// Returns 1/n of the bytes of a block.
-pub(crate) fn block_share(limits: &Limits, n: usize) -> u64 {
-    u64::from(limits.block_bytes).checked_div(bytes(n)).unwrap_or(0)
+impl Size {
+    /// A transaction weighs at least 1 KiB, which is its part of the largest block.
+    const TRANSACTION_WEIGHT_MIN: u64 = 1024;
+
+    pub(crate) const fn of_batch(header: &BatchHeader) -> Self {
+        Self { transactions: header.count.get(), bytes: header.bytes.get() }
+    }
+
+    /// Returns the limit of a block.
+    pub(crate) fn block_max(limits: &Limits) -> Self {
+        Self { transactions: bytes(BLOCK_TRANSACTIONS_MAX), bytes: limits.block_bytes.into() }
+    }
+
+    /// Returns 1/n of a block.
+    pub(crate) fn block_share(limits: &Limits, n: usize) -> Self {
+        let block = Self::block_max(limits);
+        let share = |whole: u64| whole.checked_div(bytes(n)).unwrap_or(0);
+        Self { transactions: share(block.transactions), bytes: share(block.bytes) }
+    }
+
+    /// Returns the limit of a batch among `n` validators: 1/n of a block, but never less than the largest item.
+    pub(crate) fn batch_max(limits: &Limits, n: usize) -> Self {
+        let share = Self::block_share(limits, n);
+        Self {
+            transactions: share.transactions.clamp(bytes(BUNDLE_EVENTS_MAX), bytes(BATCH_TRANSACTIONS_MAX)),
+            bytes: share.bytes.max(item_bytes_max(limits)).min(limits.batch_bytes.into()),
+        }
+    }
+
+    pub(crate) const fn fits(self, max: Self) -> bool {
+        self.transactions <= max.transactions && self.bytes <= max.bytes
+    }
+
+    pub(crate) const fn plus(self, other: Self) -> Self {
+        Self {
+            transactions: self.transactions.saturating_add(other.transactions),
+            bytes: self.bytes.saturating_add(other.bytes),
+        }
+    }
+
+    pub(crate) const fn minus(self, other: Self) -> Self {
+        Self {
+            transactions: self.transactions.saturating_sub(other.transactions),
+            bytes: self.bytes.saturating_sub(other.bytes),
+        }
+    }
+
+    /// Returns the bytes that count for fairness, so that tiny events cannot take all transactions of a block.
+    pub(crate) fn weighted_bytes(self) -> u64 {
+        self.bytes.max(self.transactions.saturating_mul(Self::TRANSACTION_WEIGHT_MIN))
+    }
 }
 
 /// The last height at which a leader may name a batch that was checked against the registry of `reg`.
@@ -104,10 +154,10 @@ pub struct KnownKey {
     pub tenant: Arc<str>,
     /// The event types that the key may sign.
     pub types: List<Text<EVENT_TEXT_MAX>, KEY_TYPES_MAX>,
-    /// The signatures that each event of this key must carry.
+    /// The signatures that each bundle of this key must carry.
     pub demand: Demand,
     /// The public keys.
-    pub bundle: Arc<KeyBundle>,
+    pub key_list: Arc<KeyList>,
 }
 
 /// The committee of an epoch that has begun.

@@ -32,7 +32,7 @@ fn only_a_key_of_the_role_agent_signs_a_small_event_of_an_agent() {
     let agent = account("agent", AGENT_ENFORCED);
     let producer = Account::new("producer", "acme", Role::Producer, &["Agent.*"]);
     let registry = Node::new(&[&agent, &producer]).registry;
-    assert_eq!(registry.check(agent_event(&agent, AGENT_ENFORCED, 0, 1)).unwrap().position(), None);
+    assert!(registry.check(agent_event(&agent, AGENT_ENFORCED, 0, 1)).unwrap().agent_event().is_some());
     for (signer, event_type, payload, expected) in [
         (&producer, AGENT_ENFORCED, 1, Code::AuthnDenyUnknownKey),
         (&agent, "Anomaly.Found.v1", 1, Code::AuthnDenyUnknownKey),

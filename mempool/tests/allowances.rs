@@ -1,12 +1,12 @@
 //! Tests of the quotas, priorities and weights that policies set. Real pools admit, and the real executor counts.
 
-use cybermesh_effects::items::{event, governance, signed};
+use cybermesh_effects::items::{bundle, event, governance, signed};
 use cybermesh_effects::system_items::amend;
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::condition::{Condition, Node as Test};
 use cybermesh_executor::policy::{Per, Policy, PolicyId, Priority, Quota, Rate};
 use cybermesh_executor::view::{Row, View, ViewError};
-use cybermesh_mempool::{Admission, CheckedBatch, Lane};
+use cybermesh_mempool::{Admission, CheckedBatch, ItemOutcome, Lane};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{AmendKey, PolicyMode, SetPolicy};
@@ -14,7 +14,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::{Text, encode_canonical};
 use cybermesh_proto::{Code, Refusal};
 
-use crate::common::{Node, event_of, sensor};
+use crate::common::{Node, event_of, events, first_event, sensor};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -170,7 +170,7 @@ fn event_larger_than_the_whole_quota_passes_an_unused_quota_and_is_paid_for() {
     assert_eq!(cluster.submit_to(0, large(1)), Admission::Accepted);
     cluster.decide();
     let wait_ms = cluster.refusal(large(2)).retry_after_ms.unwrap();
-    assert_eq!(wait_ms, 6 * large(1).bytes().len() as u64);
+    assert_eq!(wait_ms, 6 * large(1).bundle().unwrap().first().charged_bytes());
     cluster.now_ms += wait_ms;
     assert_eq!(cluster.submit_to(0, large(2)), Admission::Accepted);
 }
@@ -212,7 +212,7 @@ fn tenants_share_by_weight() {
         cluster.submit_to(0, event_of(&light, seq, 4, 60_000));
     }
     let items = cluster.nodes[0].pack().unwrap().items();
-    let heavy = items.iter().filter(|item| item.position().unwrap().producer == heavy.kid()).count();
+    let heavy = items.iter().filter(|item| first_event(item).producer() == heavy.kid()).count();
     assert_eq!((heavy, items.len()), (12, 16));
 }
 
@@ -269,4 +269,51 @@ fn ordered_events_that_use_no_sequence_number_still_use_the_quota() {
         cluster.now_ms += MINUTE_MS;
         assert_eq!(cluster.accepted(&account, 4..=9), 3);
     }
+}
+
+#[test]
+fn bundle_overdraws_a_quota_once_and_the_producer_repays_it() {
+    let account = sensor("a", "acme");
+    let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 10)]);
+    let bundle = |seqs| bundle(&account, &events(&account, seqs));
+    assert_eq!(
+        [1..=9, 10..=30].map(|seqs| cluster.submit_to(0, bundle(seqs))),
+        [const { Admission::Accepted }; 2]
+    );
+    let undecided = cluster.refusal(bundle(31..=32));
+    assert_eq!((undecided.retry_after_ms, undecided.event), (Some(21 * 6000), Some(0)));
+    assert_eq!(cluster.decide(), 30);
+    assert_eq!(cluster.refusal(bundle(31..=32)), undecided, "the chain counts as the pool did");
+    cluster.now_ms += 21 * 6000;
+    assert_eq!(cluster.submit_to(0, bundle(31..=32)), Admission::Accepted);
+}
+
+#[test]
+fn limited_event_gives_its_priority_and_its_refusal_to_the_bundle() {
+    let account = Account::new("a", "acme", sensor("a", "acme").key.role, &["Anomaly.*", "Rule.*"]);
+    let quota = Quota { priority: Some(Priority::Low), ..per_minute(Per::Producer, 1) };
+    let mut cluster = limited(&[&account], vec![quota]);
+    let after_command = |seqs| {
+        let mut events = events(&account, seqs);
+        (events[0].r#type, events[0].severity_id) = ("Rule.Lift.v1".into(), 6);
+        bundle(&account, &events)
+    };
+    assert_eq!(cluster.submit_to(0, after_command(1..=2)), Admission::Accepted);
+    assert_eq!(Vec::from_iter(cluster.nodes[0].pool.load().lanes.into_keys()), [Lane::Low]);
+    let refusal = cluster.refusal(after_command(3..=5));
+    assert_eq!((refusal.event, refusal.retry_after_ms), (Some(1), Some(MINUTE_MS)));
+}
+
+#[test]
+fn used_numbers_beside_a_new_one_are_billed() {
+    let account = sensor("a", "acme");
+    let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 10)]);
+    cluster.submit_to(0, bundle(&account, &events(&account, 1..=8)));
+    let node = &mut cluster.nodes[0];
+    let batch = node.pack().unwrap();
+    let mut codes = vec![Code::EventSeqUsed; 8];
+    codes[0] = Code::EventApplied;
+    let outcome = ItemOutcome { id: batch.items()[0].id(), codes, batch: 0 };
+    node.pool.applied(node.registry.applied, &[batch.reference()], &[outcome]);
+    assert_eq!(cluster.accepted(&account, 9..=20), 3, "the test's chain has not counted the applied event");
 }

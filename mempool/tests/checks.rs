@@ -118,7 +118,7 @@ fn in_custody(account: &Account, custodian: &Account, times: [u64; 2]) -> Item {
     let halves = || {
         custodian
             .key
-            .bundle
+            .key_list
             .keys()
             .iter()
             .map(|key| (key.algorithm, vec![0; key.algorithm.signature_bytes()]))
@@ -196,7 +196,7 @@ fn revoked_and_unknown_keys_get_different_codes() {
 #[test]
 fn batch_without_stored_administrators_is_too_old() {
     let mut registry = TestRegistry::new(&[], 4);
-    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_fixtures::fake::bundle));
+    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_fixtures::fake::key_list));
     let item =
         registry.check(governance(registry.rules.chain, 2000, 1, action, &["admin-1", "admin-2"])).unwrap();
     let batch = registry.received(&registry.batch(1, 1, 1000, vec![item]));
@@ -232,7 +232,7 @@ fn batch_above_share_of_grown_set_is_refused() {
 #[test]
 fn governance_needs_administrators_of_registry_height() {
     let mut registry = TestRegistry::new(&[], 4);
-    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_fixtures::fake::bundle));
+    let action = administrators(2, &["admin-1", "admin-2"].map(cybermesh_fixtures::fake::key_list));
     let transaction = governance(registry.rules.chain, 2000, 1, action, &["admin-1", "admin-2"]);
     assert_eq!(registry.check(transaction.clone()).unwrap().lane(), Lane::System);
     registry.administrators = admins(&["admin-1", "admin-2", "admin-3"], 3);

@@ -91,8 +91,8 @@ fn number_of_a_batch_lost_in_a_crash_is_not_reused_after_the_clock_is_set_back()
     let lost = [1, 2].map(|ms| {
         let reloads = node.restart();
         node.perform(reloads);
-        node.submit(2);
         node.wait(ms);
+        node.submit(2);
         let batch = node.pack().unwrap();
         node.disk.remove(&batch.id());
         batch.reference().batch_seq

@@ -4,6 +4,7 @@
 mod agents;
 mod allowances;
 mod blocks;
+mod bundles;
 mod checks;
 mod common;
 mod disk;

@@ -1,5 +1,7 @@
 //! Tests of packing, and of the answers to submitters.
 
+use std::time::Duration;
+
 use cybermesh_effects::items::governance;
 use cybermesh_effects::system_items::{parameters, two_votes};
 use cybermesh_effects::{Account, Setup, TestChain};
@@ -8,7 +10,7 @@ use cybermesh_proto::event::Demand;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, TimeUs, ValidatorIndex};
 
 use crate::common::driver::Driver;
-use crate::common::{Node, event_of, ids, sensor, small_event};
+use crate::common::{Node, event_of, first_event, ids, sensor, small_event};
 
 fn test_sensor() -> Account {
     sensor("sensor-1", "acme")
@@ -26,13 +28,13 @@ fn idle_node_packs_single_event_at_once() {
 }
 
 #[test]
-fn batch_lingers_under_load_unless_full() {
+fn batches_become_rarer_without_blocks_unless_they_are_full() {
     let account = test_sensor();
     let mut node = Node::new(&[&account]);
     for seq in 1..=3 {
         node.submit(small_event(&account, seq, 4));
         let due = node.pool.pack_at().unwrap();
-        assert_eq!(due.get() - node.now.get(), 10_000 * (seq - 1), "each undecided batch adds one delay");
+        assert_eq!(due.get() - node.now.get(), 20_000 * (seq - 1), "each undecided batch adds one pace");
         assert!(node.pool.pack(TimeUs::new(due.get() - 1)).is_none());
         node.now = due;
         assert!(node.pack().is_some());
@@ -44,6 +46,25 @@ fn batch_lingers_under_load_unless_full() {
     }
     assert_eq!(node.pool.pack_at(), Some(node.now));
     assert_eq!(node.pack().unwrap().items().len(), 16);
+}
+
+#[test]
+fn steady_events_get_one_batch_for_each_block_shortly_before_the_next() {
+    for pace_ms in [21, 99] {
+        let mut node = Driver::new();
+        node.run(Input::Pace(Duration::from_millis(pace_ms)));
+        let mut packed_at = Vec::new();
+        for ms in 0..5 * pace_ms {
+            if ms % pace_ms == 0 {
+                node.run(Input::Fetch(node.block(1001 + ms / pace_ms, &[]), None));
+            }
+            node.submit(ms + 1);
+            if node.wait(1).iter().any(|effect| matches!(effect, Effect::Broadcast(_))) {
+                packed_at.push(ms + 1);
+            }
+        }
+        assert_eq!(packed_at, [0, 1, 2, 3, 4].map(|block| block * pace_ms + pace_ms / 3 * 2));
+    }
 }
 
 #[test]
@@ -138,7 +159,7 @@ fn event_is_rechecked_when_its_key_requires_more_signatures() {
     node.submit(small_event(&account, 1, 4));
     // The registry now also requires the ML-DSA signature, which this event lacks.
     let mut stricter = account.clone();
-    stricter.key.demand = Demand::WholeBundle;
+    stricter.key.demand = Demand::AllKeys;
     node.registry.register(&stricter, 1001);
     node.apply(&[], Code::EventApplied);
     let draft = node.pool.pack(node.now).unwrap();
@@ -309,7 +330,7 @@ fn flood_with_critical_events(pause_ms: u64, critical_bytes: usize) -> (u64, usi
         while let Some(batch) = node.pack() {
             for item in batch.items() {
                 match item.lane() {
-                    Lane::Critical => longest = longest.max(ms - item.position().unwrap().seq),
+                    Lane::Critical => longest = longest.max(ms - first_event(&item).event().seq),
                     _ => low += 1,
                 }
             }

@@ -7,7 +7,7 @@ use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_mempool::{Admission, Lane};
 use cybermesh_proto::{Code, Kid};
 
-use crate::common::{Node, event_of, sensor};
+use crate::common::{Node, event_of, first_event, sensor};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -82,7 +82,7 @@ fn producers_share_a_batch_evenly() {
     (1..=6).for_each(|seq| drop(node.submit(event_of(&quiet, seq, 4, 60_000))));
     let batch = node.pack().unwrap();
     let mut counts: BTreeMap<Kid, usize> = BTreeMap::new();
-    batch.items().iter().for_each(|item| *counts.entry(item.position().unwrap().producer).or_default() += 1);
+    batch.items().iter().for_each(|item| *counts.entry(first_event(item).producer()).or_default() += 1);
     assert_eq!((counts[&flooder.kid()], counts[&quiet.kid()]), (10, 6));
 }
 

@@ -8,7 +8,7 @@ use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer, sign_statement};
 use cybermesh_mempool::{BatchDraft, CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Rules};
 use cybermesh_proto::consensus::{Batch, Item, ItemKind};
-use cybermesh_proto::event::{Demand, SignedEvent, event_signing_bytes};
+use cybermesh_proto::event::{BundleDraft, Demand};
 use cybermesh_proto::genesis::{Role, TrustedGenesis};
 use cybermesh_proto::keys::{Algorithm, Scheme};
 use cybermesh_proto::message::signature_list;
@@ -26,7 +26,7 @@ struct Real {
 impl Real {
     fn new(producers: &[&NamedSigner]) -> Self {
         let members = members("node", 4);
-        let registered: Vec<_> = producers.iter().map(|one| (one.bundle(), one.name())).collect();
+        let registered: Vec<_> = producers.iter().map(|one| (one.key_list(), one.name())).collect();
         let trusted =
             TrustedGenesis::from_local(genesis(&members, Scheme::Hybrid, &registered), &Fast).unwrap();
         let mut registry = TestRegistry::new(&[], 4);
@@ -38,8 +38,8 @@ impl Real {
                 role: Role::Producer,
                 tenant: "acme".into(),
                 types: List::new(vec![Text::new("Anomaly.*").unwrap()]).unwrap(),
-                demand: Demand::WholeBundle,
-                bundle: Arc::new(one.bundle().clone()),
+                demand: Demand::AllKeys,
+                key_list: Arc::new(one.key_list().clone()),
             };
             registry.enter(known);
         }
@@ -74,10 +74,9 @@ fn event(producer: &NamedSigner, seq: u64) -> Item {
 
 /// Returns an event that carries the signatures of another event of the same producer.
 fn forged(producer: &NamedSigner, seq: u64) -> Item {
-    let bytes = anomaly(producer, seq).encode_to_vec();
-    let other = event_signing_bytes(&anomaly(producer, seq + 1).encode_to_vec());
-    let halves = signature_list(producer.bundle().kid(), producer.sign(&other).unwrap());
-    ItemKind::Event.item(SignedEvent::assemble(bytes, halves)).unwrap()
+    let draft = |seq| BundleDraft::new([(anomaly(producer, seq).encode_to_vec(), [7; 16])]);
+    let halves = producer.sign(&draft(seq + 1).signing_bytes()).unwrap();
+    ItemKind::Event.item(draft(seq).assemble(signature_list(producer.key_list().kid(), halves))).unwrap()
 }
 
 #[test]

@@ -26,7 +26,7 @@ use cybermesh_executor::rows::{PrincipalRow, RoleRow, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::access::{FIRST_ROLES, GRANTS_MAX, Grant, Label, Permission, Permissions};
-use cybermesh_proto::event::{Demand, SignedEvent, Signer};
+use cybermesh_proto::event::{Bundle, Demand, Signer};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_server::access::{AccessSettings, Credential, Identity, Table, api_key};
 use cybermesh_server::api::Shared;
@@ -194,17 +194,17 @@ async fn request_rows(client: Grpc) -> usize {
 /// Sends events until one thread has verified and admitted all of them. The bench leaves out consensus and execution,
 /// so the log takes a larger share here than on a node.
 async fn load_events(mut client: Grpc, node: &Node, queue: &Submissions) -> usize {
-    let (queue, bundle) = (queue.clone(), node.producer.bundle().clone());
+    let (queue, key_list) = (queue.clone(), node.producer.key_list().clone());
     let admission = spawn_blocking(move || {
         for _ in 0..MESSAGES * MESSAGE_EVENTS {
             let submission = queue.take().unwrap();
-            let event = SignedEvent::decode(&submission.bytes).unwrap();
-            let id = event.id();
-            event.verify(Signer { bundle: &bundle, demand: Demand::WholeBundle }, &Fast).unwrap();
-            submission.answer.send(Ok(Admitted { id, known: false })).unwrap();
+            let bundle = Bundle::decode(submission.bytes).unwrap();
+            let id = bundle.id();
+            bundle.verify(Signer { key_list: &key_list, demand: Demand::AllKeys }, &Fast).unwrap();
+            submission.answer.send(Ok(Admitted { id, ids: vec![id], known: false })).unwrap();
         }
     });
-    let message = pb::LoadRequest { events: vec![node.event(1).bytes().to_vec(); MESSAGE_EVENTS] };
+    let message = pb::LoadRequest { bundles: vec![node.event(1).bytes().to_vec(); MESSAGE_EVENTS] };
     let requests = tokio_stream::iter(std::iter::repeat_n(message, MESSAGES));
     let mut replies = client.load(requests).await.unwrap().into_inner();
     tokio::select! {

@@ -23,7 +23,7 @@ use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::events::anomaly;
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::BundleDraft;
 use cybermesh_proto::message::pb::event::v1::Trace;
 use cybermesh_proto::message::signature_list;
 use cybermesh_server::api::http::{AnsweringNode, bind, serve};
@@ -48,7 +48,7 @@ fn main() {
     let cases = (events / EVENTS_PER_CASE).max(1);
     let mut node = Node::with(&MemoryBudget::default());
     // Admission verifies signatures and the executor does not, so all events can share one signature.
-    let signatures = signature_list(node.producer.bundle().kid(), node.producer.sign(b"any").unwrap());
+    let signatures = signature_list(node.producer.key_list().kid(), node.producer.sign(b"any").unwrap());
     for block in 0..events / BLOCK {
         let event = |index| {
             let number = block * BLOCK + index;
@@ -57,7 +57,8 @@ fn main() {
             event.entity_value = address(number);
             event.trace =
                 Some(Trace { correlation_id: format!("case-{}", number % cases), ..Trace::default() });
-            ItemKind::Event.item(SignedEvent::assemble(event.encode_to_vec(), signatures.clone())).unwrap()
+            let draft = BundleDraft::new([(event.encode_to_vec(), [0; 16])]);
+            ItemKind::Event.item(draft.assemble(signatures.clone())).unwrap()
         };
         let items = (0..BLOCK).map(event).collect();
         node.decide(items);

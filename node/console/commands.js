@@ -11,7 +11,7 @@ const TEMPLATES = [
   'cybermesh agent list',
   'cybermesh audit list',
   'cybermesh config show --home {home}',
-  'cybermesh debug bundle --home {home}',
+  'cybermesh debug report --home {home}',
   'cybermesh dlq retry --all --code {code}',
   'cybermesh dlq retry --all --code {code} --key SERVICE_KEY_FILE',
   'cybermesh dlq stats',

@@ -56,7 +56,8 @@ function stageFacts(stage, report, trusted) {
     case 'outcome': {
       const item = event ? [isolated(event.type), ' about ', isolated(event.entity_kind), ' ', isolated(event.entity_value)] : `The ${report.kind} item`;
       const copy = report.outcome.class === 'author' && ` ${COPY_REJECTED}`;
-      return [line(item, ` ended as ${report.outcome.code}.`, copy), h('p', { class: 'mono muted hash' }, `id ${report.item}`)];
+      const payload = report.payload_left_out && ' The receipt leaves out the payload, and proves only its hash.';
+      return [line(item, ` ended as ${report.outcome.code}.`, copy, payload), h('p', { class: 'mono muted hash' }, `id ${report.item}`)];
     }
     case 'block': {
       const position = `The item is number ${number(report.index + 1)} of ${number(decision.items)} in block ${number(report.height)}`;

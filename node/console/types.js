@@ -149,6 +149,7 @@
  * @property {number} item_offset The offset of a byte in the middle of the item, in the receipt.
  * @property {Outcome} outcome
  * @property {ChainEvent|null} event For a redrive, the retried event.
+ * @property {boolean} payload_left_out Whether the receipt proves only the hash of the payload.
  * @property {number} index The position in the block, from 0.
  * @property {number} path_length
  * @property {number} height

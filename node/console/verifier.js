@@ -52,7 +52,7 @@ export class Verifier {
    * @param {Uint8Array} bytes
    * @param {string} genesis
    * @param {{memory?: string|Uint8Array|null, producer?: string|Uint8Array|null}} [options] The epoch memory and the
-   *   producer's key bundle, as bytes or in hexadecimal.
+   *   producer's key list, as bytes or in hexadecimal.
    * @returns {ReceiptReport}
    */
   receipt(bytes, genesis, { memory, producer } = {}) {

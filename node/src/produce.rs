@@ -1,7 +1,8 @@
 //! An in-process producer that numbers and signs events.
 
+use cybermesh_client::draft_bundle;
 use cybermesh_keys::{KeySet, SignError, Signer as _};
-use cybermesh_proto::event::{Demand, SignedEvent, event_signing_bytes};
+use cybermesh_proto::event::Demand;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -31,7 +32,7 @@ impl SignatureMode {
     pub const fn demand(self) -> Demand {
         match self {
             Self::Ed25519 => Demand::Ed25519,
-            Self::Hybrid => Demand::WholeBundle,
+            Self::Hybrid => Demand::AllKeys,
         }
     }
 }
@@ -63,28 +64,42 @@ impl Producer {
         }
     }
 
-    /// Fills in the network, tenant, producer, sequence number and content hash. The function returns the
-    /// signed, encoded event.
+    /// Completes and signs an event, and returns its encoded bundle of one.
     pub fn sign(&mut self, event: Event) -> Result<Vec<u8>, SignError> {
-        let kid = self.keys.bundle().kid();
-        let event = Event {
+        self.sign_bundle([event])
+    }
+
+    /// Completes and signs events of one stream, and returns their encoded bundle.
+    pub fn sign_bundle(&mut self, events: impl IntoIterator<Item = Event>) -> Result<Vec<u8>, SignError> {
+        let events = events.into_iter().map(|event| self.complete(event).encode_to_vec()).collect();
+        self.seal(events)
+    }
+
+    /// Fills in the network, tenant, producer, sequence number and content hash.
+    pub(crate) fn complete(&mut self, event: Event) -> Event {
+        let seq = self.seq;
+        self.seq = seq.saturating_add(1);
+        Event {
             schema_version: 1,
             network: self.network.clone(),
             tenant: self.tenant.clone(),
-            producer: kid.0.as_bytes().to_vec(),
-            seq: self.seq,
+            producer: self.keys.key_list().kid().0.as_bytes().to_vec(),
+            seq,
             content_sha256: sha256(&[&event.payload]).as_bytes().to_vec(),
             ..event
-        };
-        self.seq = self.seq.saturating_add(1);
-        let bytes = event.encode_to_vec();
-        let message = event_signing_bytes(&bytes);
+        }
+    }
+
+    /// Signs encoded events as one bundle.
+    pub(crate) fn seal(&self, events: Vec<Vec<u8>>) -> Result<Vec<u8>, SignError> {
+        let draft = draft_bundle(&self.keys, events);
+        let message = draft.signing_bytes();
         let signatures = match self.signature_mode {
             SignatureMode::Hybrid => self.keys.sign(&message)?,
             SignatureMode::Ed25519 => {
                 vec![(Algorithm::Ed25519, self.keys.sign_half(Algorithm::Ed25519, &message)?)]
             }
         };
-        Ok(SignedEvent::assemble(bytes, signature_list(kid, signatures)))
+        Ok(draft.assemble(signature_list(self.keys.key_list().kid(), signatures)))
     }
 }

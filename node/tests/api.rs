@@ -10,6 +10,7 @@ use cybermesh_engine::{NodeState, Submitter};
 use cybermesh_executor::rows::{RuleAction, Space, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::consensus::{Decision, DecisionCertificate, ItemKind};
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, DecisionHash, Epoch, Height, ItemId};
 use cybermesh_verify::Assurance;
@@ -163,8 +164,8 @@ async fn load_reports_outcome_of_each_event() {
     let (_stop_deciding, _deciding) = node.spawn_deciding();
     let requests: Vec<_> = events
         .chunks(70)
-        .map(|events| pb::LoadRequest { events: events.to_vec() })
-        .chain([pb::LoadRequest { events: vec![b"no event".to_vec()] }])
+        .map(|events| pb::LoadRequest { bundles: events.to_vec() })
+        .chain([pb::LoadRequest { bundles: vec![b"no event".to_vec()] }])
         .collect();
     let mut answers = client.raw().load(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let (mut applied, mut highest, mut certified, mut refused) = (Vec::new(), 0, 0, Vec::new());
@@ -186,16 +187,44 @@ async fn load_reports_outcome_of_each_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn load_reports_each_event_of_overlapping_bundles_with_its_first_outcome() {
+    let node = Node::new();
+    let spoil_third = |event: &mut Event| {
+        if event.seq == 3 {
+            event.r#type = "Rule.Deny.v1".into();
+        }
+    };
+    let bundles = [1..=4, 3..=6].map(|seqs| node.bundle_with(seqs, spoil_third).bytes().to_vec()).into();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let mut client = client(&endpoint, node.chain_id()).await;
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
+    let mut replies =
+        client.raw().load(tokio_stream::once(pb::LoadRequest { bundles })).await.unwrap().into_inner();
+    let mut found = Vec::new();
+    while let Some(reply) = replies.message().await.unwrap() {
+        assert_eq!(reply.refused, []);
+        for block in reply.applied {
+            found.extend(block.numbers.into_iter().zip(block.positions).zip(block.outcomes));
+        }
+    }
+    found.sort_unstable();
+    let outcome =
+        |place| if [(0, 2), (1, 0)].contains(&place) { Code::RuleRequest } else { Code::EventApplied };
+    let places = (0..2).flat_map(|number| (0..4).map(move |position| (number, position)));
+    assert_eq!(found, Vec::from_iter(places.map(|place| (place, u32::from(outcome(place).number())))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn oversized_load_message_fails_call() {
     let node = Node::new();
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let mut load = async |events| {
-        let requests = tokio_stream::iter([pb::LoadRequest { events }]);
+        let requests = tokio_stream::iter([pb::LoadRequest { bundles: events }]);
         let mut answers = client.raw().load(requests).await.unwrap().into_inner();
         timeout(TIMEOUT, answers.message()).await.unwrap().unwrap_err().code()
     };
-    assert_eq!(load(vec![Vec::new(); 8193]).await, tonic::Code::InvalidArgument, "too many events");
+    assert_eq!(load(vec![Vec::new(); 8193]).await, tonic::Code::InvalidArgument, "too many bundles");
     assert_eq!(load(vec![vec![0; 5 * 1024 * 1024]]).await, tonic::Code::OutOfRange, "too many bytes");
 }
 
@@ -209,7 +238,7 @@ async fn unread_loads_block_neither_other_clients_nor_bus() {
     let (_stop_deciding, _deciding) = node.spawn_deciding();
     let mut unread = Vec::new();
     for _ in 0..16 {
-        let requests = vec![pb::LoadRequest { events: vec![vec![0]; 8192] }; 4];
+        let requests = vec![pb::LoadRequest { bundles: vec![vec![0]; 8192] }; 4];
         // The node may close this connection because of its memory use.
         unread.push(stalled.raw().load(tokio_stream::iter(requests)).await);
     }
@@ -228,7 +257,7 @@ async fn load_with_closed_window_does_not_block_queue() {
     let channel = address.initial_stream_window_size(0).connect().await.unwrap();
     let mut stalled = pb::node_client::NodeClient::new(channel);
     // One message stays within the memory budget, so the node keeps the connection open.
-    let request = pb::LoadRequest { events: vec![vec![0]; 8192] };
+    let request = pb::LoadRequest { bundles: vec![vec![0]; 8192] };
     let _unread = stalled.load(tokio_stream::iter([request])).await.unwrap();
     for _ in 0..8192 {
         timeout(TIMEOUT, node.admit_only()).await.unwrap();
@@ -294,7 +323,7 @@ async fn request_beyond_limit_is_refused_or_truncated() {
     node.decide((1..=150).map(|seq| node.event(seq)).collect());
     assert_eq!(client.block(0, 0, 1000).await.unwrap().items.len(), 100);
     assert_eq!(client.block(0, 140, 100).await.unwrap().items.len(), 10);
-    let large = pb::SubmitRequest { item: Some(pb::submit_request::Item::Event(vec![0; 5 * 1024 * 1024])) };
+    let large = pb::SubmitRequest { item: Some(pb::submit_request::Item::Bundle(vec![0; 5 * 1024 * 1024])) };
     assert_eq!(client.raw().submit(large).await.unwrap_err().code(), tonic::Code::OutOfRange);
     let empty = client.raw().submit(pb::SubmitRequest { item: None }).await.unwrap_err();
     assert_eq!(empty.code(), tonic::Code::InvalidArgument);

@@ -75,13 +75,13 @@ async fn unread_decisions_of_one_principal_add_up_across_its_connections() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_close_only_the_connection_that_sent_them() {
-    let complete = framed(&pb::LoadRequest { events: vec![vec![0; 4 * 1024 * 1024]] });
+    let complete = framed(&pb::LoadRequest { bundles: vec![vec![0; 4 * 1024 * 1024]] });
     attack(&Node::new(), None, 1, "Load", complete.slice(..complete.len() - 1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn loads_of_tiny_events_close_only_the_connection_that_sent_them() {
-    let message = framed(&pb::LoadRequest { events: vec![vec![0]; 8192] });
+    let message = framed(&pb::LoadRequest { bundles: vec![vec![0]; 8192] });
     attack(&Node::new(), None, 1, "Load", message.repeat(4).into()).await;
 }
 

@@ -6,14 +6,16 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use cybermesh::local::free_ports;
+use cybermesh_api::pb::Finality;
 use cybermesh_api::pb::bridge_client::BridgeClient;
 use cybermesh_api::{OUTCOMES_MAX, pb, status};
 use cybermesh_client::{Backoff, Channels, NodeChannel};
-use cybermesh_fixtures::events::{anomaly, signed};
+use cybermesh_fixtures::events::{anomaly, bundle};
 use cybermesh_ingest::bridge::{self, Settings, inbound_topics, outbound_topics};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, Sender, TopicPartition};
-use cybermesh_ingest::source::{Record, event_meta};
+use cybermesh_ingest::source::{Record, bundle_meta};
 use cybermesh_proto::Code;
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_server::home::{ClusterPlan, ProducerPlan, open_keys};
 use cybermesh_service::SetupError;
 use cybermesh_service::time::now_ms;
@@ -63,11 +65,10 @@ impl Nodes {
         }
     }
 
-    fn event(&self, seq: u64) -> Vec<u8> {
+    fn bundle(&self, seqs: &[u64]) -> Vec<u8> {
         let keys = open_keys::<SetupError>(&self.workspace.cluster.producers[0], || unreachable!()).unwrap();
-        let mut event = anomaly(&keys, seq);
-        event.created_at_ms = now_ms();
-        signed(&event, &keys)
+        let events = seqs.iter().map(|seq| Event { created_at_ms: now_ms(), ..anomaly(&keys, *seq) });
+        bundle(&keys, &Vec::from_iter(events))
     }
 }
 
@@ -93,8 +94,8 @@ impl Call {
         Self { requests, replies: replies.into_inner() }
     }
 
-    async fn submit(&self, events: Vec<Vec<u8>>) {
-        self.requests.send(pb::AttachRequest { events, report: None }).await.unwrap();
+    async fn submit(&self, bundles: Vec<Vec<u8>>) {
+        self.requests.send(pb::AttachRequest { bundles, report: None }).await.unwrap();
     }
 
     /// Returns the replies up to the first one that meets the condition.
@@ -110,8 +111,10 @@ impl Call {
     }
 }
 
-fn name_of(event: &[u8]) -> pb::EventName {
-    let meta = event_meta(&Record { value: Some(event.to_vec()), ..Record::default() }).unwrap();
+/// Names the last event of a bundle.
+fn name_of(bundle: &[u8]) -> pb::EventName {
+    let bundle = bundle_meta(&Record { value: Some(bundle.to_vec()), ..Record::default() }).unwrap();
+    let meta = bundle.events.last().unwrap();
     pb::EventName {
         id: meta.id.0.as_bytes().to_vec(),
         producer: meta.producer.0.as_bytes().to_vec(),
@@ -123,7 +126,7 @@ fn name_of(event: &[u8]) -> pb::EventName {
 
 async fn are_final(channel: &NodeChannel, events: Vec<pb::EventName>) -> Result<Vec<bool>, Status> {
     let reply = BridgeClient::new(channel.clone()).outcomes(pb::OutcomesRequest { events }).await?;
-    Ok(reply.into_inner().is_final)
+    Ok(reply.into_inner().events().map(|found| found == Finality::Decided).collect())
 }
 
 /// Returns whether the node's metrics have all these lines.
@@ -149,7 +152,7 @@ async fn attached_bridge_gets_answers_final_ids_and_ticks_until_another_replaces
         assert_eq!((welcome.node.as_str(), standing.validators), ("node-1", 4));
         assert!(standing.index < 4);
 
-        let (event, unsent) = (nodes.event(1), nodes.event(2));
+        let (event, unsent) = (nodes.bundle(&[1, 2, 3]), nodes.bundle(&[4]));
         let names = vec![name_of(&event), name_of(&unsent)];
         assert_eq!(are_final(&channel, names.clone()).await.unwrap(), [false, false]);
         call.submit(vec![event.clone(), b"no event".to_vec()]).await;
@@ -187,7 +190,11 @@ async fn lone_bridge_takes_over_all_partitions_and_its_positions_reach_the_node(
         let connection = Connection { bootstrap: broker.address(), embedded: true, ..Connection::default() };
         // The node is first in at most one of the two partitions.
         let at = |partition| TopicPartition { topic: "ai.policy.v1".into(), partition };
-        let records = [(at(0), nodes.event(1)), (at(1), nodes.event(2)), (at(1), b"no event".to_vec())];
+        let records = [
+            (at(0), nodes.bundle(&[1, 2])),
+            (at(1), nodes.bundle(&[3, 4, 5])),
+            (at(1), b"no event".to_vec()),
+        ];
         Sender::new(&connection).unwrap().write_all(&records).unwrap();
 
         let channel = nodes.channel().await;
@@ -204,6 +211,8 @@ async fn lone_bridge_takes_over_all_partitions_and_its_positions_reach_the_node(
         assert_eq!(are_final(&channel, names).await.unwrap(), [true, true]);
         let first = Call::begin(&channel).await.until(|_| true).await.unwrap().remove(0);
         let saved = first.welcome.unwrap().positions.unwrap().sources;
+        let (empty, saved): (Vec<_>, Vec<_>) = saved.iter().partition(|saved| saved.hash.is_empty());
+        assert_eq!(empty.len(), 4, "the node keeps the beginning of each empty partition");
         let saved: Vec<_> = saved.iter().map(|saved| (saved.topic, saved.partition, saved.offset)).collect();
         assert_eq!(saved, [(2, 0, 0), (2, 1, 1)], "a position also passes a dead letter");
     };
@@ -227,7 +236,7 @@ async fn node_keeps_the_true_part_of_a_report_until_the_operator_resets_it() {
             inbound: Some(pb::InboundReport { gaps: vec![gap(2), gap(99)], ..pb::InboundReport::default() }),
             ..pb::BridgeReport::default()
         };
-        call.requests.send(pb::AttachRequest { events: Vec::new(), report: Some(report) }).await.unwrap();
+        call.requests.send(pb::AttachRequest { bundles: Vec::new(), report: Some(report) }).await.unwrap();
         let has = |file: &str, wanted: &[u8]| {
             let bytes = std::fs::read(home.join(file)).unwrap_or_default();
             bytes.windows(wanted.len()).any(|window| window == wanted)

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use cybermesh_fixtures::bus::{Bus, saved};
+use cybermesh_fixtures::events::signed_events;
 use cybermesh_fixtures::scenario::Scenario;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::wire::encode_canonical;
@@ -137,6 +138,37 @@ fn a_signed_event_is_verified_and_shown() {
     let shown = home.json(&["event", "show", "event.bin"]);
     assert!(shown["result"].as_str().unwrap().starts_with("not verified: event "));
     assert_eq!(shown["subject"], "ip 203.0.113.9");
+}
+
+#[test]
+fn events_of_one_file_share_a_bundle_if_their_numbers_follow_each_other() {
+    let home = Home::new();
+    home.json(&["keys", "create", "det-1.key", "--open-keys"]);
+    let write = |numbers: [u64; 3]| {
+        let events = numbers.map(|seq| {
+            home.draft("event.json", &format!(r#""seq": {seq}"#));
+            fs::read_to_string(home.path("event.json")).unwrap()
+        });
+        fs::write(home.path("events.json"), events.join("\n")).unwrap();
+    };
+    let sign = ["event", "sign", "events.json", "--key", "det-1.key", "--out", "bundle.bin"];
+    write([1, 2, 4]);
+    assert_eq!(home.fails(&sign).1, "event.bundle");
+    write([1, 2, 3]);
+    let signed = home.json(&sign);
+    let verified = home.json(&["event", "verify", "bundle.bin", "--key", "det-1.key.pub"]);
+    assert_eq!(verified["result"], "verified: a bundle of 3 events is signed by its producer");
+    assert_eq!(home.json(&["event", "show", "bundle.bin"])["events"], signed["events"]);
+
+    let mut bytes = fs::read(home.path("bundle.bin")).unwrap();
+    fs::write(home.path("last.bin"), signed_events(&bytes)[2].encode()).unwrap();
+    let last = home.json(&["event", "verify", "last.bin", "--key", "det-1.key.pub"]);
+    assert_eq!(last["event_id"], signed["events"][2]["event"]);
+    let at = bytes.windows(11).rposition(|text| text == b"203.0.113.9").unwrap();
+    bytes[at] ^= 1;
+    fs::write(home.path("altered.bin"), bytes).unwrap();
+    let refused = home.fails(&["event", "verify", "altered.bin", "--key", "det-1.key.pub"]);
+    assert_eq!(refused, (6, "authn.deny.signature".into()));
 }
 
 #[test]

@@ -7,10 +7,13 @@ use crate::test_node::rights::{grant, principal};
 use crate::test_node::{Node, endpoint_at, serve_grpc};
 use cybermesh_client::{Endpoint, Endpoints};
 use cybermesh_engine::NodeState;
+use cybermesh_fixtures::events::bundle;
 use cybermesh_fixtures::keys::seed;
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
 use cybermesh_proto::ChainId;
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::message::pb::event::v1::Event;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -95,6 +98,49 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     for command in [&["rule", "list"][..], &["rule", "explain", "203.0.113.7"]] {
         let unknown = run(here, &[command, &["--tenant", "another"]].concat()).await;
         assert_eq!(unknown.status.code(), Some(5), "an unknown tenant has no empty list: {unknown:?}");
+    }
+}
+
+fn detector_keys() -> KeySet {
+    let seeds = [Algorithm::Ed25519, Algorithm::MlDsa44].map(|algorithm| seed("det-1", algorithm));
+    KeySet::from_seeds(KeyRole::Producer, Algorithm::MlDsa44, |nth| seeds[nth]).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_event_of_a_bundle_gets_an_outcome_and_a_receipt_that_needs_no_payload() {
+    let node = Node::new();
+    let chain = node.chain_id();
+    let event = |seq, entity_value: &str| Event {
+        entity_value: entity_value.into(),
+        content_type: "text/plain".into(),
+        content_sha256: sha256(&[b"a secret"]).as_bytes().to_vec(),
+        payload: b"a secret".to_vec().into(),
+        ..node.event(seq).event().unwrap().event().clone()
+    };
+    let events = [event(1, "192.0.2.1"), event(2, "no address"), event(3, "192.0.2.3")];
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
+    let folder = folder(&endpoint.grpc, chain);
+    let here = folder.path();
+    std::fs::write(here.join("bundle.bin"), bundle(&detector_keys(), &events)).unwrap();
+
+    let output = run(here, &["event", "send", "bundle.bin"]).await;
+    let sent: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    let outcomes = [0, 1, 2].map(|index| sent["events"][index]["outcome"].as_str().unwrap());
+    assert_eq!(
+        (output.status.code(), outcomes),
+        (Some(1), ["event.applied", "event.subject", "event.applied"])
+    );
+    assert_eq!(run(here, &["event", "why", "bundle.bin"]).await.status.code(), Some(2));
+
+    let (id, genesis) = (sent["events"][2]["event"].as_str().unwrap(), chain.to_string());
+    for (file, options) in [("whole.cmr", &[][..]), ("short.cmr", &["--without-payload"][..])] {
+        answer(here, &[&["receipt", "save", id, "--out", file][..], options].concat()).await;
+        let verified = answer(here, &["verify", "receipt", file, "--genesis", &genesis]).await;
+        let has_payload =
+            std::fs::read(here.join(file)).unwrap().windows(8).any(|bytes| bytes == b"a secret");
+        assert_eq!((verified["item"].as_str(), has_payload), (Some(id), options.is_empty()));
+        assert_eq!(verified["payload_left_out"], !has_payload);
     }
 }
 
@@ -219,13 +265,11 @@ async fn bench_counts_every_event_and_leaves_the_default_stream_unused() {
     // The node is part of this process.
     let nodes = vec![Endpoint { pid: Some(std::process::id()), ..endpoint }];
     Endpoints { genesis, nodes, brokers: Vec::new(), tls: None }.write(here).unwrap();
-    let seeds = [Algorithm::Ed25519, Algorithm::MlDsa44].map(|algorithm| seed("det-1", algorithm));
-    let keys = KeySet::from_seeds(KeyRole::Producer, Algorithm::MlDsa44, |nth| seeds[nth]).unwrap();
-    write_key_file(&here.join("det-1.key"), &keys, "four words at least").unwrap();
+    write_key_file(&here.join("det-1.key"), &detector_keys(), "four words at least").unwrap();
     std::fs::write(here.join("words"), "four words at least").unwrap();
 
     let load = ["--keys", "det-1.key", "--passphrase-file", "words", "--rate", "30", "--seconds", "1"];
-    let output = run(here, &[["bench"].as_slice(), &load].concat()).await;
+    let output = run(here, &[["bench", "--bundle", "8"].as_slice(), &load].concat()).await;
     let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     let round = &answer["rounds"][0];
     assert_eq!((round["sent"].as_str(), round["no_outcome"].as_str()), (Some("30"), Some("0")), "{answer}");

@@ -24,7 +24,7 @@ struct Person {
 impl Person {
     fn register(node: &mut Node, name: &str) -> Self {
         let mut account = Account::new(name, "acme", Role::Producer, &["*", "Rule.*"]).ed25519_only();
-        account.key.bundle = producer(name, Algorithm::MlDsa44).bundle().clone();
+        account.key.key_list = producer(name, Algorithm::MlDsa44).key_list().clone();
         node.govern(vec![system_items::register(&account)]);
         Self { account, seq: 0 }
     }

@@ -252,7 +252,7 @@ fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer
     let listed = dev.until(&["dlq", "list", "--code", "event.dated_ahead"], |answer| {
         answer["dead_letters"][0].to_string().contains("198.51.100.6")
     });
-    dev.govern(&["gov", "propose", "revoke-key", &producer.keys.bundle().kid().to_string()]);
+    dev.govern(&["gov", "propose", "revoke-key", &producer.keys.key_list().kid().to_string()]);
     let dead_letter = listed["dead_letters"][0]["name"].as_str().unwrap();
     let tried = dev.ask(&["dlq", "retry", dead_letter, "--key", "ops.key"]);
     assert_eq!(tried["redrives"][0]["outcome"], "redrive.rejected", "{tried}");
@@ -260,7 +260,7 @@ fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer
 }
 
 fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut Producer) {
-    let stream = format!("{}/7", producer.keys.bundle().kid());
+    let stream = format!("{}/7", producer.keys.key_list().kid());
     let mut send = |seq, subject| {
         producer.seq = seq;
         let value = Some(producer.sign(Event { stream: 7, ..finding(subject, 0) }).unwrap());
@@ -299,6 +299,22 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
     assert!(forged["events"] == "5" && forged["because"].to_string().contains("has not signed"), "{tried}");
     assert!(tried["redrives"][1]["because"].to_string().contains("its sequence number was used"), "{tried}");
     assert_eq!(tried["redrives"][2]["outcome"], "redrive.applied", "{tried}");
+    bundle_across_the_end_of_a_closed_gap_loses_no_event(dev, sender, producer);
+}
+
+/// The first chunk of stream 7 is closed, so a block applies only the second event.
+fn bundle_across_the_end_of_a_closed_gap_loses_no_event(dev: &Dev, sender: &Sender, producer: &mut Producer) {
+    producer.seq = CHUNK_SEQS;
+    let events = ["198.51.100.20", "198.51.100.21"].map(|subject| Event { stream: 7, ..finding(subject, 0) });
+    let value = Some(producer.sign_bundle(events).unwrap());
+    sender.send("ai.anomalies.v1", &Record { key: Some(vec![7]), value, ..Record::default() }, 0).unwrap();
+    let listed = dev.until(&["dlq", "list", "--code", "event.seq_used"], |answer| {
+        answer["dead_letters"][0]["subject"] == "ip 198.51.100.20 and 1 more"
+    });
+    let name = listed["dead_letters"][0]["name"].as_str().unwrap();
+    let tried = dev.ask(&["dlq", "retry", name, "--key", "ops.key"]);
+    assert_eq!(tried["redrives"][0]["outcome"], "redrive.applied", "{tried}");
+    assert!(tried["already_decided"].to_string().contains("1: "), "{tried}");
 }
 
 fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
@@ -337,8 +353,8 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
         "{doctor_output}"
     );
     security_metrics::count_an_attack(&dev);
-    let bundle = dev.ask(&[&["debug", "bundle", "--out", "-"][..], &node].concat());
-    let metrics = bundle["metrics"].as_array().unwrap();
+    let report = dev.ask(&[&["debug", "report", "--out", "-"][..], &node].concat());
+    let metrics = report["metrics"].as_array().unwrap();
     let measured = |name: &str| metrics.iter().any(|line| line.as_str().unwrap().starts_with(name));
     assert!(measured("cybermesh_stores_memory_bytes{what=\"new_state\"}"), "{metrics:?}");
     // The node must export every metric that the dashboards and alerts use.

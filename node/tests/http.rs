@@ -180,7 +180,7 @@ async fn refusals_are_problem_documents() {
     };
     assert_eq!(post("", &vec![0; 1_000_000]).await, "413");
     assert_eq!(post("\r\nContent-Encoding: gzip", b"bomb").await, "400");
-    assert_eq!(post("\r\nContent-Type: application/json", b"{\"signed_event\": 7}").await, "400");
+    assert_eq!(post("\r\nContent-Type: application/json", b"{\"bundle\": 7}").await, "400");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -324,7 +324,7 @@ async fn posted_events_are_applied_and_appear_in_the_timeline_of_their_case() {
     let (address, _stop) = open(node.engine.clone()).await;
     let (_stop_deciding, _deciding) = node.spawn_deciding();
     let encoded = base64::engine::general_purpose::STANDARD.encode(events[1].bytes());
-    let json = format!(r#"{{"signed_event": "{encoded}"}}"#);
+    let json = format!(r#"{{"bundle": "{encoded}"}}"#);
     let bodies = [("octet-stream", events[0].bytes()), ("json", json.as_bytes())];
     for (event, (kind, body)) in events.iter().zip(bodies) {
         let head = format!("POST /v1/events HTTP/1.0\r\nContent-Type: application/{kind}");

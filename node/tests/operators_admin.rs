@@ -158,7 +158,7 @@ async fn health_names_a_missing_peer_and_still_answers_after_a_halt() {
     let halted = health().await;
     let node = &halted["checks"][0];
     assert!(halted["state"] == "failed" && node["seen"] == "halted: another result", "{halted}");
-    assert_eq!(node["command"], "cybermesh debug bundle --home /srv/node-1");
+    assert_eq!(node["command"], "cybermesh debug report --home /srv/node-1");
     assert!(!halted.to_string().contains("peer node-3"), "the halt explains the missing link: {halted}");
 }
 

@@ -241,7 +241,7 @@ fn secrets_of_the_client_are_refused_and_never_printed() {
         if refused {
             assert_eq!(workspace.fails(&CHECK, &variables).2, "config.unsafe", "{name}");
         }
-        for command in [&["config", "show"][..], &["debug", "bundle", "--out", "-"]] {
+        for command in [&["config", "show"][..], &["debug", "report", "--out", "-"]] {
             let output = run(&workspace.home(1), command, &variables);
             let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
             assert!(

@@ -139,7 +139,7 @@ fn every_other_change_can_be_proposed() {
         ["gov", "propose", "change-validators", "--add", "node-5=node-5.key.pub", "--remove", "node-2"];
     assert!(matches!(change(&members), Action::ChangeValidators(set) if set.add.len() == 1));
     let registered = ["gov", "propose", "change-administrators", "--threshold", "1", &admins[0], &admins[1]];
-    assert!(matches!(change(&registered), Action::ChangeAdministrators(set) if set.bundles.len() == 2));
+    assert!(matches!(change(&registered), Action::ChangeAdministrators(set) if set.key_lists.len() == 2));
 }
 
 #[test]

@@ -318,13 +318,13 @@ fn doctor_warns_if_clients_get_a_role_by_their_address_and_init_gives_them_none(
 }
 
 #[test]
-fn debug_bundle_contains_settings_and_no_key() {
+fn debug_report_contains_settings_and_no_key() {
     let workspace = Workspace::new();
-    let output = workspace.run(&["debug", "bundle", "--home", "cluster/node-1", "--out", "-"], &[]);
+    let output = workspace.run(&["debug", "report", "--home", "cluster/node-1", "--out", "-"], &[]);
     let text = String::from_utf8(output.stdout).unwrap();
-    let bundle: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(bundle["settings"]["chain.genesis"]["value"], workspace.genesis());
-    assert_eq!(bundle["doctor"]["checks"][0]["state"], "ok");
+    let report: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!(report["settings"]["chain.genesis"]["value"], workspace.genesis());
+    assert_eq!(report["doctor"]["checks"][0]["state"], "ok");
     let keys = fs::read_to_string(workspace.home(1).join("keys/validator.key")).unwrap();
     assert!(keys.lines().all(|line| line.len() < 40 || !text.contains(line)));
 }
@@ -340,12 +340,12 @@ fn a_public_listener_without_tls_fails_the_check_as_it_fails_the_start() {
 fn the_folder_of_a_cluster_is_not_taken_for_a_home() {
     let workspace = Workspace::new();
     let cluster = ("CYBERMESH_HOME", "cluster");
-    for command in ["debug bundle", "doctor", "health", "config show", "audit verify", "start"] {
+    for command in ["debug report", "doctor", "health", "config show", "audit verify", "start"] {
         let arguments: Vec<_> = command.split(' ').chain(["--home", "cluster"]).collect();
         let printed = String::from_utf8(workspace.run(&arguments, &[]).stderr).unwrap();
         assert!(printed.contains("--home: cluster/node-1, cluster/node-2"), "{command}: {printed}");
     }
-    assert_eq!(workspace.fails(&["debug", "bundle"], &[cluster]).0, 2);
+    assert_eq!(workspace.fails(&["debug", "report"], &[cluster]).0, 2);
     assert!(!workspace.folder.path().join("cybermesh-debug.json").exists());
     let node = ("CYBERMESH_NODE_HOME", "cluster/node-1");
     assert!(workspace.run(&["config", "check"], &[cluster, node]).status.success());

@@ -35,8 +35,12 @@ macro_rules! domains {
 }
 
 domains! {
-    /// Signature of a producer over event bytes.
-    EVENT = "cybermesh/event/v1";
+    /// Signature of a producer over the count and the root of a bundle.
+    BUNDLE = "cybermesh/bundle/v1";
+    /// Hash that identifies a bundle of several events.
+    BUNDLE_ID = "cybermesh/bundle-id/v1";
+    /// Hash of a bundle's count, root and signatures.
+    SEAL = "cybermesh/seal/v1";
     /// Hash that identifies an event.
     EVENT_ID = "cybermesh/event-id/v1";
     /// Hash of signatures, from which salts and nonces are derived.
@@ -45,7 +49,7 @@ domains! {
     NONCE = "cybermesh/nonce/v1";
     /// Signature of a custodian of evidence.
     CUSTODY = "cybermesh/custody/v1";
-    /// Hash that identifies a public-key bundle (kid).
+    /// Hash that identifies a key list (kid).
     KID = "cybermesh/kid/v1";
     /// Hash that identifies a chain.
     GENESIS = "cybermesh/genesis/v1";

@@ -6,9 +6,9 @@ use crate::limits::EVENT_TEXT_MAX;
 /// from 1 to 99,999.
 #[must_use]
 pub fn is_event_type(text: &str) -> bool {
-    let parts: Vec<_> = text.split('.').take(4).collect();
-    match parts.as_slice() {
-        [entity, action, version] => {
+    let mut parts = text.split('.');
+    match [parts.next(), parts.next(), parts.next(), parts.next()] {
+        [Some(entity), Some(action), Some(version), None] => {
             text.len() <= EVENT_TEXT_MAX && is_word(entity) && is_word(action) && is_version(version)
         }
         _ => false,

@@ -75,7 +75,6 @@ pub fn sha256(parts: &[&[u8]]) -> Digest {
 
 /// Hashes a prefix followed by the canonical encoding of a value.
 pub(crate) fn sha256_canonical<T: Serialize + ?Sized>(before: &[u8], value: &T) -> Digest {
-    // A typical event fits 1 KiB without a reallocation.
     let mut bytes = Vec::with_capacity(1024);
     let written = ciborium::into_writer(value, &mut bytes);
     debug_assert!(written.is_ok(), "a consensus type must always encode");
@@ -86,6 +85,11 @@ pub(crate) fn sha256_canonical<T: Serialize + ?Sized>(before: &[u8], value: &T) 
 #[must_use]
 pub fn tagged(domain: Domain, bytes: &[u8]) -> Digest {
     sha256(&[domain.as_str().as_bytes(), &[0], bytes])
+}
+
+/// Computes [`tagged`] over two concatenated parts.
+pub(crate) fn tagged_parts(domain: Domain, first: &[u8], second: &[u8]) -> Digest {
+    sha256(&[domain.as_str().as_bytes(), &[0], first, second])
 }
 
 impl fmt::Debug for Digest {

@@ -74,7 +74,7 @@ digest_newtype! {
     ItemId
 }
 digest_newtype! {
-    /// The hash of a public-key bundle.
+    /// The hash of a key list.
     Kid
 }
 

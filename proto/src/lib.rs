@@ -15,7 +15,7 @@
 //! | [`wire`], [`limits`] | canonical CBOR, size limits, and the types for unverified and verified input |
 //! | [`hash`], [`domain`], [`pae`], [`keys`] | hashing, signed bytes and public keys |
 //! | [`ids`], [`code`] | newtypes and stable codes |
-//! | [`event`], [`message`] | events and other protobuf messages |
+//! | [`event`], [`message`] | events, bundles and other protobuf messages |
 //! | [`consensus`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
 //! | [`access`], [`scope`] | principals, permissions and grants; the paths that rules bind |
 //! | [`genesis`] | the root of trust |
@@ -63,7 +63,7 @@ pub mod state_range;
 pub mod wire;
 
 /// The version of all rules and bytes that replicas and verifiers must have in common. The genesis of a chain names it.
-pub const PROTOCOL_VERSION: u32 = 14;
+pub const PROTOCOL_VERSION: u32 = 15;
 
 pub use code::{Class, Code};
 pub use hash::Digest;

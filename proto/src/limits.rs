@@ -29,8 +29,24 @@ pub const BLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The item bytes of a batch, which are one validator's share of a full block at n = 4.
 pub const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The maximum number of items in a batch. With the smallest useful events, such a batch takes 4 MiB.
-pub const BATCH_ITEMS_MAX: usize = 16 * 1024;
+/// The number of transactions in a batch. Each event of a bundle is one, and so is each other item.
+pub const BATCH_TRANSACTIONS_MAX: usize = 4 * 1024;
+
+/// The number of transactions in a block. The dead letter of a small event repeats its bundle's signatures, so the
+/// bytes of a block do not bound its records.
+pub const BLOCK_TRANSACTIONS_MAX: usize = 16 * 1024;
+
+/// The number of events in a bundle. A larger bundle would save less than 0.2 µs for each event.
+pub const BUNDLE_EVENTS_MAX: usize = 256;
+
+/// The size of a bundle, which is one batch item. A chain's largest item is smaller, and limits it too.
+pub const BUNDLE_BYTES_MAX: usize = ITEM_BYTES_MAX;
+
+/// The size of a bundle that fits a batch of every chain. Producers close their bundles at this size.
+pub const BUNDLE_BYTES_SAFE: usize = 128 * 1024;
+
+/// The size of an event's nonce. A guess of 128 bits is infeasible.
+pub const NONCE_BYTES: usize = 16;
 
 /// The size of a batch item. The largest item is a redrive, which contains its event twice and two proofs.
 pub const ITEM_BYTES_MAX: usize = 256 * 1024;
@@ -38,11 +54,11 @@ pub const ITEM_BYTES_MAX: usize = 256 * 1024;
 /// The signed bytes of an event, enough for one security finding with its raw record.
 pub const EVENT_BYTES_MAX: usize = 64 * 1024;
 
-/// A signed event and its migration together, so that both fit the value of one outbound record.
+/// A signed event and its migration together, so that a redrive with both fits the largest item of a batch.
 pub const MIGRATED_BYTES_MAX: usize = 96 * 1024;
 
-/// The bytes that signatures add to an event. All four algorithms take 10,420 bytes, and key ids and framing
-/// take 200 more.
+/// The bytes that its proof adds to an event. All four algorithms take 10,420 bytes, and key ids, nonce, path and
+/// framing take 500 more.
 pub const SIGNED_EVENT_OVERHEAD_MAX: usize = 16 * 1024;
 
 /// The default size limit of a text field in an event, in bytes.
@@ -82,7 +98,7 @@ pub const TOPICS_MAX: usize = 32;
 /// The number of partitions of one topic, which is more than a broker serves well.
 pub const PARTITIONS_MAX: u32 = 4096;
 
-/// A genesis contains up to [`GENESIS_KEYS_MAX`] hybrid bundles of about 1.5 KB each, and 128 validators.
+/// A genesis contains up to [`GENESIS_KEYS_MAX`] hybrid key lists of about 1.5 KB each, and 128 validators.
 pub const GENESIS_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A proof in a tree of 2^63 leaves has at most 64 steps.
@@ -103,7 +119,7 @@ pub const RECEIPT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The number of blocks in one response. The limit bounds the work that a hostile request can cause.
 pub const RESPONSE_BLOCKS_MAX: usize = 64;
 
-/// A governance transaction contains a bundle or a validator with all keys, and up to 16 hybrid signatures.
+/// A governance transaction contains a key list or a validator with all keys, and up to 16 hybrid signatures.
 pub const GOVERNANCE_BYTES_MAX: usize = 128 * 1024;
 
 /// A state key contains up to two texts of [`VALUE_BYTES_MAX`], and framing.

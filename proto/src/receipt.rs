@@ -9,14 +9,15 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::consensus::{Decision, DecisionCertificate, EpochChange, Item};
+use crate::consensus::{Decision, DecisionCertificate, EpochChange, Item, ItemKind, UNDECODABLE_TAG};
+use crate::event::SignedEvent;
 use crate::limits::{EPOCH_CHANGES_MAX, GENESIS_BYTES_MAX, ITEM_BYTES_MAX, RECEIPT_BYTES_MAX};
-use crate::merkle::{BlockTree, Path};
+use crate::merkle::{BlockTree, Path, leaf_hash, leaf_hash_of};
 use crate::refusal::ensure;
-use crate::wire::{Blob, List, Wire, encode_canonical, union};
+use crate::wire::{Blob, Fixed, List, Wire, union};
 use crate::{Code, Count, Digest, Refusal, ValidatorIndex};
 
-/// A leaf of a block's transaction tree: an item as received, and its outcome.
+/// A leaf of a block's transaction tree: one event of a bundle or another item, and its outcome.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct TxLeaf {
     /// The index in the block, from 0.
@@ -25,7 +26,7 @@ pub struct TxLeaf {
     pub author: ValidatorIndex,
     /// The number of the outcome code.
     pub outcome: u16,
-    /// The item as received.
+    /// The signed event, or any other item as received.
     pub item: Item,
 }
 
@@ -89,14 +90,39 @@ impl TxLeaf {
     /// The tree of a block's transactions.
     #[must_use]
     pub fn tree(leaves: &[Self]) -> BlockTree {
-        let encoded: Vec<_> = leaves.iter().map(encode_canonical).collect();
-        BlockTree::new(encoded.iter().map(Vec::as_slice))
+        BlockTree::of_hashes(&leaves.iter().map(Self::hash).collect::<Vec<_>>())
     }
 
     /// The hash of the leaf in that tree.
     #[must_use]
     pub fn hash(&self) -> Digest {
-        crate::merkle::leaf_hash(&encode_canonical(self))
+        let Self { index, author, outcome, item } = self;
+        let Item::Event(bytes) = item else { return leaf_hash_of(self) };
+        match SignedEvent::decode_in_leaf(&bytes.share()) {
+            Ok(event) => Self::hash_of_event(*index, *author, *outcome, &event),
+            Err(_) => leaf_hash_of(&(index, author, outcome, (UNDECODABLE_TAG, bytes))),
+        }
+    }
+
+    /// Returns the hash of an event's leaf. The event's id, its nonce and the hash of its seal stand for its bytes.
+    #[must_use]
+    pub fn hash_of_event(index: Count, author: ValidatorIndex, outcome: u16, event: &SignedEvent) -> Digest {
+        let covered = (event.id(), Fixed(*event.nonce()), event.seal().hash());
+        // The leaf has at most 104 bytes, and a buffer on the stack saves an allocation for each event.
+        let mut buffer = [0; 128];
+        let mut rest = buffer.as_mut_slice();
+        let written = ciborium::into_writer(&(index, author, outcome, (ItemKind::Event, covered)), &mut rest);
+        debug_assert!(written.is_ok(), "the leaf of an event must fit its buffer");
+        let unused = rest.len();
+        leaf_hash(buffer.split_at(buffer.len().saturating_sub(unused)).0)
+    }
+
+    /// Returns the leaf without the payload of its event. The hash stays the same.
+    #[must_use]
+    pub fn without_payload(self) -> Self {
+        let event = self.item.event().filter(|_| self.item.kind() == ItemKind::Event);
+        let item = event.and_then(|event| ItemKind::Event.item(event.encode_without_payload()));
+        Self { item: item.unwrap_or(self.item), ..self }
     }
 }
 

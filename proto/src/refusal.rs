@@ -15,12 +15,24 @@ pub struct Refusal {
     pub note: Cow<'static, str>,
     /// The time after which the same input may succeed, if the refusing side knows that time.
     pub retry_after_ms: Option<u64>,
+    /// The position of the event at fault in a refused bundle. The producer can bundle the other events again.
+    pub event: Option<u8>,
 }
 
 impl Refusal {
     /// A refusal with its note.
     pub fn new(code: Code, note: impl Into<Cow<'static, str>>) -> Self {
-        Self { code, note: note.into(), retry_after_ms: None }
+        Self { code, note: note.into(), retry_after_ms: None, event: None }
+    }
+
+    /// Blames the event at `index` of a bundle of `count` events. The note counts from 1.
+    #[must_use]
+    pub fn at_event(mut self, index: u8, count: usize) -> Self {
+        if count > 1 {
+            self.note =
+                format!("event {} of {count}: {}", u16::from(index).saturating_add(1), self.note).into();
+        }
+        Self { event: Some(index), ..self }
     }
 }
 

@@ -113,7 +113,7 @@ impl Bench {
         self.now_ms += 100;
         let batch = self.test_chain.batch(self.load.items(events, self.now_ms, hybrid));
         let (id, author, batch_seq) = (batch.header.id(), batch.header.author, batch.header.batch_seq);
-        let ready = [DecodedBatch::new(batch).unwrap()];
+        let ready = [DecodedBatch::new(&batch).unwrap()];
         let (chain, parent, header) =
             (&self.test_chain.chain, self.test_chain.parent, self.test_chain.header(self.now_ms));
         let store = &self.store;

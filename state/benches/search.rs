@@ -60,27 +60,27 @@ impl Workload {
         });
         let mut event = SearchKeys {
             redriven: None,
-            tenant: TENANT.to_owned(),
+            tenant: TENANT.into(),
             correlation: if number.is_multiple_of(5) {
-                format!("case-{}", number / 100)
+                format!("case-{}", number / 100).into()
             } else {
-                String::new()
+                "".into()
             },
             // The odd factor scatters the addresses, and keeps them distinct.
-            subject: format!("ip {}", Ipv4Addr::from((rank as u32).wrapping_mul(0x9e37_79b1))),
+            subject: format!("ip {}", Ipv4Addr::from((rank as u32).wrapping_mul(0x9e37_79b1))).into(),
             producer: Kid(Digest::new([random.below(50) as u8; 32])),
-            event_type: format!("Network.Scan.v{}", random.between(1, 20)),
+            event_type: format!("Network.Scan.v{}", random.between(1, 20)).into(),
             severity: random.between(1, 5) as u32,
-            resource: format!("urn:host:{}", random.below(100)),
-            labels: vec![format!("rule={}", random.below(200))],
+            resource: format!("urn:host:{}", random.below(100)).into(),
+            labels: vec![format!("rule={}", random.below(200)).into()],
             clearance: random.below(2) as u32,
             layer: 0,
-            device: String::new(),
+            device: "".into(),
         };
         if number % (self.events / HITS) == 1 {
-            event.subject = RARE_SUBJECT.to_owned();
-            event.labels = vec![RARE_LABEL.to_owned()];
-            event.correlation = RARE_CASE.to_owned();
+            event.subject = RARE_SUBJECT.into();
+            event.labels = vec![RARE_LABEL.into()];
+            event.correlation = RARE_CASE.into();
         }
         event
     }

@@ -255,9 +255,9 @@ impl PayloadStore {
         self.retrying(|| self.read(BATCH_KIND, &id.0))
     }
 
-    /// Reads one item without loading its whole batch. Returns `None` if the batch is not stored or has no
-    /// such item.
-    pub fn item(&self, batch: &BatchId, index: u32) -> Result<Option<Item>, StateError> {
+    /// Reads the item that contains a transaction of a batch, without loading the whole batch. The result also has the
+    /// index of the transaction in that item. Returns `None` if the batch is not stored or has no such transaction.
+    pub fn item(&self, batch: &BatchId, index: u32) -> Result<Option<(Item, usize)>, StateError> {
         self.retrying(|| {
             let Some(height) = self.height(BATCH_KIND, &batch.0)? else { return Ok(None) };
             chunks::item(&self.db, &body_key(height, &batch.0), index)

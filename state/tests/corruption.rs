@@ -32,7 +32,6 @@ fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), St
         assert_eq!(outcomes, applied.items.iter().map(|item| item.outcome).collect::<Vec<_>>());
         let sent: Vec<_> = reader.outbox(height)?.into_iter().map(|leaf| leaf.row).collect();
         assert_eq!(sent, applied.outbound);
-        reader.outbox_above(1, 3, 0, 100)?;
         for item in &applied.items {
             assert_eq!(reader.positions_of(&item.id)?.len(), 1);
             if let Some(found_by) = &item.search_keys {
@@ -53,6 +52,9 @@ fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), St
                 reader.inclusion(log, index, size)?;
             }
         }
+    }
+    for row in blocks.iter().take(newest.get() as usize).flat_map(|block| &block.applied.outbound) {
+        reader.outbox_above(row.topic, row.partition, row.seq - 1, 1)?;
     }
     let events = fixtures::find_all(reader, &fixtures::all_events(reader))?;
     assert_eq!(events.len() as u64, 11 * newest.get());
@@ -265,7 +267,7 @@ fn store_of_another_format_is_refused_unchanged() {
         let before: Vec<_> = contents().collect();
         assert_eq!(
             dir.try_open().err(),
-            Some(StateError::Format { store: "state store", found, supported: 6 })
+            Some(StateError::Format { store: "state store", found, supported: 7 })
         );
         assert!(contents().eq(before), "the refusal changed a file");
     };

@@ -24,8 +24,8 @@ const SHAPE: BlockShape = BlockShape {
 fn commit_for_tenants(store: &mut StateStore, blocks: &mut Vec<TestBlock>, count: usize) {
     let mut tenants = TENANTS.iter().cycle();
     blocks.extend(commit_edited(store, &SHAPE, count, |event| {
-        event.tenant = (*tenants.next().unwrap()).to_owned();
-        event.correlation = format!("case of {}", event.subject);
+        event.tenant = (*tenants.next().unwrap()).into();
+        event.correlation = format!("case of {}", event.subject).into();
     }));
 }
 

@@ -1,8 +1,11 @@
 //! Tests of the payload store: lookup by ID, dropping by height, and size limits.
 
+use cybermesh_fixtures::cluster::producer;
+use cybermesh_fixtures::events::{anomaly, bundle};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::{Batch, Block};
 use cybermesh_proto::hash::sha256;
+use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
@@ -251,7 +254,7 @@ fn single_item_is_read_from_chunked_batch() {
     store.put(&[Payload::Batch(Height::ZERO, id, &generated.bytes)]).unwrap();
     assert_eq!(store.batch(&id).unwrap().as_ref(), Some(&generated.bytes));
     for (index, item) in (0..).zip(batch.items.iter()) {
-        assert_eq!(store.item(&id, index).unwrap().as_ref(), Some(item), "item {index}");
+        assert_eq!(store.item(&id, index).unwrap(), Some((item.clone(), 0)), "item {index}");
     }
     assert_eq!(store.item(&id, 500).unwrap(), None);
     // After a chunk is lost, reading the batch fails. Reading an item either fails or returns the original
@@ -264,7 +267,7 @@ fn single_item_is_read_from_chunked_batch() {
         assert!(matches!(store.batch(&id), Err(StateError::Damaged { .. })));
         let read = |index| store.item(&id, index);
         let lost = (0..).zip(batch.items.iter()).filter(|(index, item)| match read(*index) {
-            Ok(found) => found.as_ref() != Some(*item),
+            Ok(found) => found != Some(((*item).clone(), 0)),
             Err(_) => false,
         });
         assert_eq!(lost.count(), 0);
@@ -273,6 +276,21 @@ fn single_item_is_read_from_chunked_batch() {
     let store = open(&directory);
     drop_below(&store, 3, 3);
     assert_eq!((store.batch(&id).unwrap(), store.item(&id, 0).unwrap()), (None, None));
+}
+
+#[test]
+fn each_event_is_found_among_bundles_of_all_sizes_and_other_items() {
+    let key = producer("det-1", Algorithm::MlDsa44);
+    let of_size = |count| bundle(&key, &Vec::from_iter((1..=count).map(|seq| anomaly(&key, seq))));
+    let contents =
+        vec![of_size(3), of_size(1), vec![7; 40], of_size(256), of_size(2), of_size(64), of_size(5)];
+    let batch = fixtures::batch(owner().chain, 1, contents);
+    let (_directory, store) = fresh();
+    store.put(&[Payload::Batch(Height::ZERO, batch.reference.id, &batch.bytes)]).unwrap();
+    let places =
+        batch.items.iter().flat_map(|item| (0..item.transaction_count()).map(move |nth| (item.clone(), nth)));
+    let found: Vec<_> = (0..).map_while(|index| store.item(&batch.reference.id, index).unwrap()).collect();
+    assert!(found.len() == 332 && found.into_iter().eq(places));
 }
 
 #[test]

@@ -5,16 +5,17 @@ use cybermesh_effects::items::{event, governance, signed};
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::set_policy;
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
+use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::outbound::{leaf_of_item, name};
 use cybermesh_executor::policy::Policy;
 use cybermesh_executor::rows::{Mode, Space, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::{Batch, BatchRef, Decision, Header};
-use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
+use cybermesh_proto::merkle::verify_inclusion;
+use cybermesh_proto::message::outbox_leaf_hash;
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::encode_canonical;
@@ -79,7 +80,7 @@ fn commit(
     parent: &Parent,
     block: &RecordedBlock,
 ) -> Decision {
-    let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
+    let ready = [DecodedBatch::new(&block.batch).unwrap()];
     let applied = apply(&*store, &test_chain.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
     let batches = [reference(&block.batch)];
     let commit = Commit {
@@ -135,7 +136,7 @@ fn rows_are_proven_at_every_height() {
     let mut parent = first.parent;
     let mut wanted = vec![keys::key_of(Space::Rules, &[b"never"])];
     for block in &blocks {
-        let ready = [DecodedBatch::new(block.batch.clone()).unwrap()];
+        let ready = [DecodedBatch::new(&block.batch).unwrap()];
         let applied = apply(&store, &test_chain.chain, &AcceptAll, &parent, &block.header, &ready).unwrap();
         wanted.extend(applied.writes.iter().map(|(key, _)| key.clone()).step_by(5));
         parent = Parent::of(&commit(&mut store, &first, &parent, block));
@@ -158,6 +159,9 @@ fn rows_are_proven_at_every_height() {
 #[test]
 fn receipt_and_record_proofs_verify() {
     let (first, _, blocks) = record_scenario(41, 8);
+    assert!(
+        blocks.iter().flat_map(|block| block.batch.items.iter()).any(|item| item.transaction_count() > 1)
+    );
     let dir = TestDir::new(&first);
     let mut store = dir.open();
     let mut parent = first.parent;
@@ -172,21 +176,24 @@ fn receipt_and_record_proofs_verify() {
     };
     for block in &blocks {
         let (height, decision) = (block.header.height, &block.decision);
-        for index in 0..u32::try_from(block.batch.items.len()).unwrap() {
+        for index in 0..u32::try_from(block.batch.header.count.get()).unwrap() {
             let found = store.reader().tx_proof(height, index, load).unwrap().unwrap();
             let (hash, size) = (found.leaf.hash(), decision.tx.size.get());
             verify_inclusion(&hash, index.into(), size, &found.path, &decision.tx.root).unwrap();
         }
-        let outcomes = store.reader().tx_leaves(height, load).unwrap();
+        let transactions = store.reader().transactions(height, load).unwrap();
         for leaf in store.reader().outbox(height).unwrap() {
-            let bytes = store.reader().outbox_bytes(&leaf, |index| -> Result<_, StateError> {
-                let tx = &outcomes[index as usize];
-                let (key, value) = leaf_of_item(leaf.row.topic, &tx.item, tx.outcome, block.now_ms).unwrap();
-                let (topic, partition, seq) = (name(leaf.row.topic).into(), leaf.row.partition, leaf.row.seq);
-                Ok(Leaf { topic, partition, seq, key, value }.encode_to_vec())
-            });
+            let rebuilt = match &leaf.row.body {
+                OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).unwrap(),
+                OutboundBody::Item { index, .. } => {
+                    let transaction = &transactions[*index as usize];
+                    leaf.row
+                        .leaf(&transaction.event().unwrap(), transaction.entry.outcome, block.now_ms)
+                        .unwrap()
+                }
+            };
             let path = store.reader().outbox_path(height, leaf.position).unwrap().unwrap();
-            let (hash, outbox) = (leaf_hash(&bytes.unwrap()), &decision.outbox);
+            let (hash, outbox) = (outbox_leaf_hash(&rebuilt).unwrap(), &decision.outbox);
             verify_inclusion(&hash, leaf.position.into(), outbox.count.get(), &path, &outbox.root).unwrap();
         }
     }

@@ -52,13 +52,13 @@ fn events_of(blocks: &[TestBlock]) -> Vec<Event> {
 
 fn commit_random(store: &mut StateStore, random: &mut Rng, items: u32, blocks: usize) -> Vec<Event> {
     events_of(&commit_edited(store, &BlockShape { items, ..SHAPE }, blocks, |event| {
-        event.tenant = (*random.pick(&TENANTS)).to_owned();
+        event.tenant = (*random.pick(&TENANTS)).into();
         event.clearance = *random.pick(&[0, 300]);
         event.layer = *random.pick(&[0, 2]);
-        event.device = (*random.pick(&["", "camera"])).to_owned();
-        event.event_type = format!("Network.Scan.v{}", random.between(1, 3));
-        event.resource = format!("urn:{}", random.below(2));
-        event.labels = ["port", "zone"].map(|name| format!("{name}={}", random.below(2))).to_vec();
+        event.device = (*random.pick(&["", "camera"])).into();
+        event.event_type = format!("Network.Scan.v{}", random.between(1, 3)).into();
+        event.resource = format!("urn:{}", random.below(2)).into();
+        event.labels = ["port", "zone"].map(|name| format!("{name}={}", random.below(2)).into()).to_vec();
     }))
 }
 
@@ -109,7 +109,7 @@ fn random_query<'a>(reader: &StateReader, random: &mut Rng, all: &'a [Event]) ->
         ..all_events(reader)
     };
     let is_match = |event: &&Event| {
-        query.tenants.contains(&event.keys.tenant)
+        query.tenants.contains(&event.keys.tenant.to_string())
             && query.times_ms.contains(&event.place.time_ms)
             && (reader.oldest_journal()..=query.newest).contains(&event.place.position.height)
             && filters.iter().all(|filter| filter(event))
@@ -149,7 +149,7 @@ fn groups(events: &[&Event], key_of: impl Fn(&Event) -> Vec<u8>) -> Vec<Group> {
 }
 
 fn top_subjects(events: &[&Event], limit: usize) -> Vec<Group> {
-    let mut top = groups(events, |event| event.keys.subject.clone().into_bytes());
+    let mut top = groups(events, |event| event.keys.subject.as_bytes().to_vec());
     top.sort_by_key(|group| Reverse(group.rows));
     top.truncate(limit);
     top
@@ -171,7 +171,7 @@ fn expect_equal_to_filter(reader: &StateReader, random: &mut Rng, all: &[Event])
             found.reverse();
         }
         let hit =
-            |event: &&Event| Hit { place: event.place, values: vec![event.keys.subject.clone().into()] };
+            |event: &&Event| Hit { place: event.place, values: vec![event.keys.subject.as_bytes().to_vec()] };
         assert_eq!(found, Vec::from_iter(matching.iter().map(hit)));
 
         let top = finish(reader.count(&query, BY_SUBJECT, 5).unwrap());
@@ -229,7 +229,7 @@ fn long_values_end_a_segment_early_and_a_pass_takes_several_steps() {
     let mut store = dir.open();
     let mut random = Rng::new(1);
     let blocks = commit_edited(&mut store, &BlockShape { items: 1000, ..SHAPE }, 15, |event| {
-        event.labels = vec![hex::encode(random.bytes(500))];
+        event.labels = vec![hex::encode(random.bytes(500)).into()];
     });
     let reader = store.reader();
     let steps = std::iter::repeat_with(|| reader.merge_segments(true).unwrap()).take_while(|more| *more);
@@ -244,7 +244,7 @@ fn pass_ends_although_a_tenant_writes_faster_than_it_merges() {
     let mut random = Rng::new(1);
     let has_ended = (0..4).any(|_| {
         commit_edited(&mut store, &BlockShape { items: 1000, ..SHAPE }, 8, |event| {
-            event.labels = vec![hex::encode(random.bytes(500))];
+            event.labels = vec![hex::encode(random.bytes(500)).into()];
         });
         !store.reader().merge_segments(true).unwrap()
     });
@@ -304,7 +304,7 @@ fn count_at_its_memory_limit_is_exact_for_the_newer_part() {
     for _ in 0..3 {
         let shape = BlockShape { items: 200, subjects: 5000, ..SHAPE };
         all.extend(events_of(&commit_edited(&mut store, &shape, 6, |event| {
-            event.tenant = TENANTS[usize::from(random.once_in(200))].to_owned();
+            event.tenant = TENANTS[usize::from(random.once_in(200))].into();
         })));
         store.reader().merge_all_segments(true).unwrap();
     }
@@ -324,7 +324,7 @@ fn third_large_count_ends_early_until_another_one_has_ended() {
     let mut store = dir.open();
     let mut subjects = 0..;
     commit_edited(&mut store, &BlockShape { items: 15_000, ..SHAPE }, 2, |event| {
-        event.subject = format!("user {:0250}", subjects.next().unwrap());
+        event.subject = format!("user {:0250}", subjects.next().unwrap()).into();
     });
     let reader = store.reader();
     let count = || reader.count(&all_events(reader), BY_SUBJECT, 1).unwrap();

@@ -80,7 +80,7 @@ impl Source {
             };
             let payload_root = Proposal::payload_root(&[reference]);
             let header = Header { payload_root, batch_count: Count::new(1), ..chain.header(now_ms) };
-            let block = Block { header, reference, batch: DecodedBatch::new(batch).unwrap() };
+            let block = Block { header, reference, batch: DecodedBatch::new(&batch).unwrap() };
             chain.parent = Parent::of(&execute(&mut state, &chain, &block));
             blocks.push(block);
         }

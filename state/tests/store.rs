@@ -272,17 +272,13 @@ fn outbound_leaves_are_rebuilt_in_order_and_proven() {
         assert_eq!(found.len(), expected.len());
         for (leaf, (decision, row)) in found.iter().zip(expected) {
             assert_eq!((leaf.height, &leaf.row), (decision.height, *row));
-            let make = |index| Ok::<_, StateError>(fixtures::leaf_bytes(leaf.height, index));
-            let bytes = reader.outbox_bytes(leaf, make).unwrap();
+            let bytes = fixtures::leaf_bytes(leaf);
             let path = reader.outbox_path(leaf.height, leaf.position).unwrap().unwrap();
             let (hash, position) = (leaf_hash(&bytes), u64::from(leaf.position));
             verify_inclusion(&hash, position, decision.outbox.count.get(), &path, &decision.outbox.root)
                 .unwrap();
         }
     }
-    let leaf = &reader.outbox_above(1, 5, 0, 1).unwrap()[0];
-    let wrong = reader.outbox_bytes(leaf, |_| Ok::<_, StateError>(b"another leaf".to_vec()));
-    assert!(matches!(wrong, Err(StateError::Mismatch { .. })));
     assert_eq!(reader.outbox_from(Height::new(3)).unwrap(), Some(Height::new(3)));
     assert_eq!(reader.outbox_from(Height::new(31)).unwrap(), None);
     assert!(matches!(reader.outbox_above(1, 5, 0, 1001), Err(StateError::TooLarge { .. })));

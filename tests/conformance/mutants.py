@@ -19,16 +19,17 @@ from importlib.machinery import PathFinder, SourceFileLoader
 
 from cryptography.exceptions import InvalidSignature
 
-MODULES = """access agents cbor certificates consensus ed25519 epochs event event_rules genesis keys logs messages
+MODULES = """access agents bundle cbor certificates consensus ed25519 epochs event event_rules genesis keys logs messages
 payload peers protobuf receipt records saved schema signatures state state_range statements transactions
 trees""".split()
 # These functions encode, sign, compute or pause a live consumer, and validate no input.
-SKIPPED = {"_head", "new", "of", "sign_event", "has_capacity", "mark_pending", "waits_below", "_decode", "_is_neutral"}
+SKIPPED = {"_head", "new", "of", "sign_bundle", "has_capacity", "mark_pending", "waits_below", "_decode", "_is_neutral"}
 CHECK = re.compile(r"check|verify|_form$|_signatures$|^(as_code|halves|validator|rule|learn)$")
 BOUNDED = {"Number", "Choice", "Blob", "Text", "ListOf"}
 # Wrong readings of the specification, by function: an expression and its replacement.
 MISTAKES = {
     "event._producer_half_is_valid": [("ed25519.is_valid_zip215", "ed25519.is_valid_strict")],
+    "event.statement": [("count.to_bytes(2, 'big')", "b''")],
     "keys.signature_is_valid": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
     "certificates.Committee.check_signature": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
     "keys.check_ml_dsa_key": [("VALUES_MIN", "127"), ("VALUES_MIN", "129"), ("min", "max")],

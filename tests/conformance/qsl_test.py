@@ -18,7 +18,7 @@ from cybermesh.refusal import Refusal
 
 FILE = Path(__file__).resolve().with_name("qsl_vectors.json")
 KEYS = from_seeds("forwarder", [bytes([1]) * 32, bytes([2]) * 32])
-KID, KEY = KEYS.bundle.kid().hex(), KEYS.signing[1]
+KID, KEY = KEYS.key_list.kid().hex(), KEYS.signing[1]
 NOW_MS, NOW, MINUTE_MS = 1_756_893_600_042, "2025-09-03T10:00:00.042Z", 60_000
 TYPES = [f"Payment.{action}.v1" for action in ("Initiated", "Authorized", "Settled", "Failed")]
 TYPES += [f"Workflow.{action}.v1" for action in ("Started", "Completed", "Failed", "StatusUpdated", "Error")]

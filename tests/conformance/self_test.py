@@ -227,8 +227,8 @@ def _key_set():
     keys = from_seeds("producer", [bytes([1]) * 32, bytes([2]) * 32])
     (_, first), (_, second) = keys.sign(b"message")
     both = [
-        ed25519.is_valid_strict(keys.bundle.key(1), b"message", first),
-        mldsa.is_valid(3, keys.bundle.key(3), b"message", second),
+        ed25519.is_valid_strict(keys.key_list.key(1), b"message", first),
+        mldsa.is_valid(3, keys.key_list.key(3), b"message", second),
     ]
     return None if all(both) else "a signature of the hybrid key set is invalid"
 

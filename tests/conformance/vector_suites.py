@@ -7,15 +7,16 @@ case. Byte fields are hex, as in the files.
 import io
 
 from cybermesh import agents, cbor, ed25519, hashes, mldsa, trees
+from cybermesh.bundle import Bundle
 from cybermesh.certificates import Committee, check
 from cybermesh.consensus import Decision, ValidatorSet
 from cybermesh.epochs import read_memory
 from cybermesh.event import SignedEvent
 from cybermesh.genesis import open_genesis
-from cybermesh.keys import ED25519, KeyBundle, check_ed25519_key, check_ml_dsa_key
+from cybermesh.keys import ED25519, KeyList, check_ed25519_key, check_ml_dsa_key
 from cybermesh.logs import are_linked
-from cybermesh.messages import EVENT
-from cybermesh.protobuf import decode
+from cybermesh.messages import EVENT, SIGNED_EVENT
+from cybermesh.protobuf import decode, encode
 from cybermesh.receipt import Receipt, verify_receipt
 from cybermesh.records import RecordVerifier
 from cybermesh.refusal import Refusal
@@ -43,8 +44,8 @@ def expect(action, *arguments) -> dict:
         return {"expect": refusal.code}
 
 
-def _bundle(text: str) -> KeyBundle:
-    return decode_canonical(KeyBundle, bytes.fromhex(text))
+def _key_list(text: str) -> KeyList:
+    return decode_canonical(KeyList, bytes.fromhex(text))
 
 
 def hash_case(case) -> dict:
@@ -80,9 +81,9 @@ def key(case) -> dict:
     return {"sound": expect(lambda: check_key(bytes.fromhex(case["key"])))["expect"] == "ok"}
 
 
-def bundle(case) -> dict:
+def key_list(case) -> dict:
     def action():
-        found = _bundle(case["bytes"])
+        found = _key_list(case["bytes"])
         registration = expect(found.check_for_registration)["expect"]
         return {"kid": found.kid().hex(), "registration": registration}
 
@@ -109,12 +110,22 @@ def event(case) -> dict:
     def action():
         signed = SignedEvent.decode(bytes.fromhex(case["bytes"]))
         if case.get("custody") is not None:
-            holders = {one.kid(): one for one in map(_bundle, case["custody"])}
+            holders = {one.kid(): one for one in map(_key_list, case["custody"])}
             answer["custody_expect"] = expect(signed.check_custody, holders)["expect"]
-        signed.verify(_bundle(case["bundle"]), case["demand"])
+        signed.seal.verify(_key_list(case["key_list"]), case["demand"])
         return {"id": signed.id().hex()}
 
     return {**expect(action), **answer}
+
+
+def bundle(case) -> dict:
+    try:
+        found = Bundle.decode(bytes.fromhex(case["bytes"]))
+        found.seal.verify(_key_list(case["key_list"]), case["demand"])
+    except Refusal as refusal:
+        return {"expect": refusal.code, "event": refusal.event}
+    ids, signed = [one.id().hex() for one in found.events], [hashes.sha256(one).hex() for one in found.signed_events()]
+    return {"expect": "ok", "id": found.id().hex(), "seal": found.seal.hash().hex(), "ids": ids, "signed": signed}
 
 
 def certificate(case) -> dict:
@@ -146,7 +157,7 @@ def governance(case) -> dict:
     def action():
         signed = SignedGovernance(bytes.fromhex(case["bytes"]))
         signed.verify(
-            bytes.fromhex(case["chain"]), case["threshold"], [_bundle(one) for one in case["administrators"]]
+            bytes.fromhex(case["chain"]), case["threshold"], [_key_list(one) for one in case["administrators"]]
         )
         return {"id": signed.id().hex()}
 
@@ -156,7 +167,7 @@ def governance(case) -> dict:
 def redrive(case) -> dict:
     def action():
         signed = SignedRedrive(bytes.fromhex(case["bytes"]))
-        signed.verify(bytes.fromhex(case["chain"]), _bundle(case["operator"]))
+        signed.verify(bytes.fromhex(case["chain"]), _key_list(case["operator"]))
         return {"id": signed.id().hex()}
 
     return expect(action)
@@ -183,7 +194,7 @@ def agent(case) -> dict:
 
 def login(case) -> dict:
     def action():
-        agents.verify_login(*hexes([case["bytes"], case["chain"]]), _bundle(case["bundle"]))
+        agents.verify_login(*hexes([case["bytes"], case["chain"]]), _key_list(case["key_list"]))
 
     return expect(action)
 
@@ -192,7 +203,7 @@ def receipt(case) -> dict:
     def action():
         chain = bytes.fromhex(case["chain"])
         memory = read_memory(bytes.fromhex(case["memory"]), chain) if case.get("memory") is not None else None
-        producer = _bundle(case["producer"]) if case.get("producer") is not None else None
+        producer = _key_list(case["producer"]) if case.get("producer") is not None else None
         verified = verify_receipt(bytes.fromhex(case["bytes"]), chain, memory, producer)
         plain = (
             "kind",
@@ -203,6 +214,7 @@ def receipt(case) -> dict:
             "epoch",
             "certified_height",
             "certified_epoch",
+            "payload_left_out",
         )
         answer = {name: getattr(verified, name) for name in plain}
         answer |= {"item": verified.item.hex(), "producer_check": verified.producer}
@@ -296,6 +308,8 @@ def example(case) -> dict:
     top, epoch_change = decoded.decision_proof[1], decoded.epoch_changes[0]
     check_state(proof, top.decision)
     upper, sha256 = proof.subtree, hashes.sha256
+    wrapper = decode(SIGNED_EVENT, decoded.leaf.item.received())
+    signatures = encode(SIGNED_EVENT, SIGNED_EVENT.new(signatures=wrapper.signatures))
 
     def signed(decision):
         statement = cbor.encode([chain, decision.epoch, decision.view, decision.height, decision.hash()])
@@ -305,7 +319,9 @@ def example(case) -> dict:
         "chain": hashes.tagged(hashes.GENESIS, decoded.genesis),
         "set 0": open_genesis(decoded.genesis, chain).validators.hash(),
         "event id": verified.item,
-        "tx leaf": (found := trees.leaf_hash(decoded.leaf.encoded())),
+        "bundle root": (found := trees.leaf_hash(verified.item + wrapper.nonce)),
+        "seal hash": (found := hashes.tagged(hashes.SEAL, b"\0\1" + found + signatures)),
+        "tx leaf": (found := trees.leaf_hash(cbor.encode([1, 1, 1, [1, [verified.item, wrapper.nonce, found]]]))),
         "tx path 0": decoded.path[0],
         "tx node": (found := trees.node_hash(decoded.path[0], found)),
         "tx path 1": decoded.path[1],
@@ -342,11 +358,12 @@ SUITES = {
     "encoding": encoding,
     "signature": signature,
     "key": key,
-    "bundle": bundle,
+    "key_list": key_list,
     "tree": tree,
     "inclusion": inclusion,
     "consistency": consistency,
     "event": event,
+    "bundle": bundle,
     "certificate": certificate,
     "genesis": genesis,
     "governance": governance,

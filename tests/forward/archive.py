@@ -134,7 +134,7 @@ def tables(setup: Setup) -> str:
     query = """SELECT encode(evidence_id, 'hex'), proof, e.type, height, reporter_id, status, offender_id, "view",
         e.signature = t.signature AND e.created_at = t.created_at
         FROM evidence e LEFT JOIN transactions t ON tx_id = evidence_id"""
-    producer, applied_at = cluster.keys["det-1"].bundle.kid(), events[evidence[0]]["height"]
+    producer, applied_at = cluster.keys["det-1"].key_list.kid(), events[evidence[0]]["height"]
     expected = [(*evidence, kind, applied_at, producer, "event.applied", None, None, True)]
     assert_equal(postgres.query(name, query), expected, "evidence")
 

@@ -14,18 +14,15 @@ from threading import Thread
 from types import SimpleNamespace
 
 import clusters
-from cybermesh import hashes
+from cybermesh.bundle import sign_bundle
 from cybermesh.consensus import Decision, EpochChange
 from cybermesh.epochs import KnownEpochs
-from cybermesh.event import signing_bytes
+from cybermesh.event import event_id as id_of
 from cybermesh.event_json import event_from_fields
 from cybermesh.genesis import open_genesis
 from cybermesh.key_file import open_key_file
-from cybermesh.messages import EVENT, SIGNED_EVENT
-from cybermesh.protobuf import encode
 from cybermesh.rules import _decision, _subtree
 from cybermesh.schema import decode_canonical
-from cybermesh.signatures import signature_list
 from cybermesh.streams import follow_stream
 from support import TIMEOUT_S, Process, assert_equal, free_port, position_of, run, until
 
@@ -86,7 +83,7 @@ class Cluster(clusters.Cluster):
         return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
 
     def sign(self, producer: str = "det-1", data=None, **fields) -> tuple[str, bytes]:
-        """Returns the id and the bytes of a finding. The kit's `sign_event` also verifies, which is too slow for a load."""
+        """Returns the id of a finding, and its bundle of one."""
         keys = self.keys[producer]
         seq = next(self.seqs[producer])
         fields = {
@@ -101,10 +98,8 @@ class Cluster(clusters.Cluster):
             "content_type": "application/json",
             "payload_text": json.dumps({"number": seq} if data is None else data),
         } | fields
-        event = encode(EVENT, event_from_fields(fields, keys.bundle.kid()))
-        signatures = signature_list(keys.bundle.kid(), keys.sign(signing_bytes(event)))
-        signed = encode(SIGNED_EVENT, SIGNED_EVENT.new(event=event, signatures=signatures))
-        return hashes.tagged(hashes.EVENT_ID, event).hex(), signed
+        event = event_from_fields(fields, keys.key_list.kid())
+        return id_of(event).hex(), sign_bundle([event], keys)
 
     def submit(self, events: list, rate: float = 400) -> dict:
         """Posts signed events to all nodes in turn, and returns for each id the time at which the event was due."""

@@ -11,7 +11,9 @@ import os
 import re
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
+from urllib.error import HTTPError
 
 from clusters import Cluster, dev
 from support import KIT, ROOT, Process, assert_equal, assert_in, run, run_checks, until
@@ -47,8 +49,15 @@ class Reader:
     def run(self, heading: str) -> str:
         return run(self.shell(heading), cwd=self.folder, env=self.env)
 
+    def sent_id(self) -> str:
+        return (self.folder / "event.id").read_text(encoding="utf-8")
+
     def sent(self) -> dict:
-        return self.cluster.cli("event", "show", self.folder / "event.bin")
+        def decided():
+            with suppress(HTTPError):
+                return self.cluster.get(f"/v1/events/{self.sent_id()}")["event"]
+
+        return until("the event's outcome", decided)
 
 
 def pip_installs_the_kit_and_leaves_its_folder_unchanged(reader: Reader) -> None:
@@ -86,7 +95,7 @@ def follower_prints_old_and_new_records(reader: Reader) -> None:
 
 
 def receipt_verifies_only_under_its_genesis_hash(reader: Reader) -> None:
-    assert_in(f"verified {reader.sent()['event_id']} event.applied", reader.run("Verify a receipt"), "the result")
+    assert_in(f"verified {reader.sent_id()} event.applied", reader.run("Verify a receipt"), "the result")
     other = reader.env | {"GENESIS": "00" * 32}
     refusal = run(["sh", "-c", "python verify.py 2>&1"], (1,), cwd=reader.folder, env=other)
     assert_in("Refusal: genesis.other", refusal, "another genesis hash")

@@ -93,7 +93,7 @@ impl Core {
         if planted(Fault::EarlyResultTakesEffect) {
             self.follow(&execution);
         }
-        self.execution_time = duration;
+        self.pace.execution = duration;
         self.add_result(decision.clone());
         self.executor = Executor::Done(block, execution);
     }

@@ -45,6 +45,7 @@ use self::vote::Candidate;
 use crate::config::Config;
 use crate::effect::{Effect, Halt, Misbehaviour, Outbound, Recipient};
 use crate::input::{Input, Message, Peer, SignedStatement, Timer};
+use crate::pace::Pace;
 use crate::pacemaker::Pacemaker;
 use crate::record::{Generation, SafetyRecord};
 use crate::rotation::Quarantine;
@@ -77,8 +78,7 @@ pub struct Core {
     /// The decided blocks whose results are not on disk yet.
     decided: BTreeMap<Height, Arc<Block>>,
     executor: Executor,
-    /// The time that the newest execution took, which sets the pace of this node's proposals.
-    execution_time: Duration,
+    pace: Pace,
     ledger: OwnDecisions,
     attestations: Attestations,
     certificates: Certificates,
@@ -160,6 +160,7 @@ impl Core {
             Input::Persisted(generation) => self.on_persisted(generation),
             Input::PayloadAvailable(work) => self.on_payload_available(work),
             Input::Unsettled(unsettled) => self.unsettled = unsettled,
+            Input::Load(load) => self.pace.on_load(load),
             Input::Built(epoch, view, batches) => self.on_built(epoch, view, batches),
             Input::Executed(execution, duration) => self.on_executed(execution, duration),
             Input::Committed(height) => self.on_committed(height),
@@ -261,6 +262,12 @@ impl Core {
     #[must_use]
     pub fn view(&self) -> View {
         self.pacemaker.view()
+    }
+
+    /// Returns the time that this node, as a leader with payload, waits after the parent's timestamp (R13).
+    #[must_use]
+    pub fn pace(&self) -> Duration {
+        self.pace.get(&self.config)
     }
 
     /// The newest certified height whose result is on disk.

@@ -22,9 +22,6 @@ use crate::{invariants, rotation};
 
 /// The resend interval doubles at most 6 times, to 16 s, which is close to the longest view timeout.
 const BACKOFF_STEPS_MAX: u32 = 6;
-/// A leader waits 4 times as long as its newest execution took, so that execution takes about a quarter of the
-/// time. Each block has a fixed cost, and larger blocks spread it over more events.
-const PACE_FACTOR: u32 = 4;
 /// A leader adds payload on top of at most 2 undecided blocks. The steady state has at most one, and a failed
 /// view adds another.
 ///
@@ -42,7 +39,7 @@ pub(super) struct Proposing {
     building: bool,
     /// The last build found no batch that is not already in the chain.
     nothing_to_order: bool,
-    pace: Pace,
+    wait: Wait,
     /// The timer of the idle block is running.
     idle_timer: bool,
     /// The length of the running pause before an empty block, while something waits for a block.
@@ -56,10 +53,10 @@ pub(super) struct Proposing {
 
 /// The wait of a leader that has payload.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-enum Pace {
+enum Wait {
     #[default]
     NotStarted,
-    Waiting,
+    Running,
     Over,
 }
 
@@ -103,28 +100,26 @@ impl Core {
 
     /// R13: requests the payload once enough time has passed since the parent's timestamp.
     fn pace_payload(&mut self, parent: &BlockInfo) {
-        if self.proposing.pace == Pace::NotStarted {
+        if self.proposing.wait == Wait::NotStarted {
             // R13
-            let pace = self.execution_time.saturating_mul(PACE_FACTOR);
-            let pace = pace.max(self.config.pace_min).min(self.config.busy_block);
             // A parent that is dated ahead of this clock delays the block by one pace at most.
             let elapsed = Duration::from_micros(self.clock.get().saturating_sub(parent.time.get()));
-            let rest = pace.saturating_sub(elapsed);
+            let rest = self.pace().saturating_sub(elapsed);
             if rest.is_zero() {
-                self.proposing.pace = Pace::Over;
+                self.proposing.wait = Wait::Over;
             } else {
-                self.proposing.pace = Pace::Waiting;
+                self.proposing.wait = Wait::Running;
                 self.push(Effect::Schedule(Timer::Pace(self.epoch(), self.view()), rest));
             }
         }
-        if self.proposing.pace == Pace::Over {
+        if self.proposing.wait == Wait::Over {
             self.request_payload(parent);
         }
     }
 
     pub(super) fn on_pace_timer(&mut self, epoch: Epoch, view: View) {
         if (epoch, view) == (self.epoch(), self.view()) {
-            self.proposing.pace = Pace::Over;
+            self.proposing.wait = Wait::Over;
         }
     }
 

@@ -20,7 +20,6 @@
 //! same. The core neither votes for nor refuses a block whose anchor is older than its oldest decision (R14).
 //! Honest leaders name H or a later anchor once they have H's certificate, which R16 gives them.
 
-use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -46,6 +45,7 @@ use super::{Core, view_of};
 use crate::config::Config;
 use crate::effect::{Alarm, Effect};
 use crate::input::Timer;
+use crate::pace::Pace;
 use crate::pacemaker::Pacemaker;
 use crate::record::{Generation, RecordState, SafetyRecord};
 use crate::rotation::Quarantine;
@@ -204,7 +204,7 @@ impl Core {
             decided: BTreeMap::new(),
             ledger,
             executor: Executor::Idle,
-            execution_time: Duration::ZERO,
+            pace: Pace::IDLE,
             attestations: Attestations::new(start.uncertified),
             certificates: Certificates::new(newest, certified, height),
             epoch_end: start.next.map(|next| EpochEnd { height, next }),

@@ -4,7 +4,6 @@
 //! policy file and `cybermesh gateway check` use it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::parameters::Parameters;
@@ -12,7 +11,7 @@ use cybermesh_executor::policy::{Action, Policy};
 use cybermesh_executor::replay::Replay;
 use cybermesh_executor::rows::{Groups, KeyRow, Mode, Policies, RuleAction, Terms};
 use cybermesh_proto::audit::AuditEntry;
-use cybermesh_proto::event::{Demand, SignedEvent};
+use cybermesh_proto::event::{BundleDraft, Demand, SignedEvent};
 use cybermesh_proto::genesis::{Reach, Role};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -95,7 +94,7 @@ impl<'a> Rehearsal<'a> {
         self.replay.advance(Height::new(self.events), first_ms)?;
         // The event has not caused the renewals and lifts that were due.
         self.replay.take_changes();
-        let (code, _) = self.replay.event(Arc::new(blank_signed(event, self.events)?))?;
+        let (code, _) = self.replay.event(&blank_signed(event, self.events)?)?;
         self.denied += u64::from(code == Code::PolicyDenied);
         let changes = self.replay.take_changes();
         for entry in changes.audit {
@@ -138,5 +137,5 @@ pub fn producer_key(tenant: Text<64>, name: Text<64>, groups: Groups, standing_b
 pub(crate) fn blank_signed(event: Event, seq: u64) -> Result<SignedEvent, Refusal> {
     let event = Event { producer: KID.0.as_bytes().to_vec(), seq, ..event };
     let signatures = signature_list(KID, vec![(Algorithm::Ed25519, vec![0; 64])]);
-    SignedEvent::decode(&SignedEvent::assemble(event.encode_to_vec(), signatures))
+    SignedEvent::decode(&BundleDraft::new([(event.encode_to_vec(), [0; 16])]).assemble(signatures))
 }

@@ -4,7 +4,6 @@
 //! events that took effect or that a policy denied, each of them once. The caller verifies the blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::parameters::Parameters;
@@ -156,13 +155,13 @@ impl<'a> WhatIf<'a> {
                 (
                     Item::Event(bytes),
                     Some(Code::EventApplied | Code::EventAppliedLate | Code::PolicyDenied),
-                ) => SignedEvent::decode_shared(bytes.share())?,
+                ) => SignedEvent::decode(bytes.as_slice())?,
                 (Item::Redrive(bytes), Some(Code::RedriveApplied)) => {
                     SignedRedrive::decode(bytes.as_slice())?.event().clone()
                 }
                 _ => continue,
             };
-            self.event(&Arc::new(signed), outcome == Some(Code::PolicyDenied))?;
+            self.event(&signed, outcome == Some(Code::PolicyDenied))?;
         }
         self.tally(now_ms);
         if self.until_compaction == 0 {
@@ -176,13 +175,13 @@ impl<'a> WhatIf<'a> {
         Ok(())
     }
 
-    fn event(&mut self, signed: &Arc<SignedEvent>, was_denied: bool) -> Result<(), ViewError> {
+    fn event(&mut self, signed: &SignedEvent, was_denied: bool) -> Result<(), ViewError> {
         let mut denials = [false; 2];
         for (run, denies) in self.runs.iter_mut().zip(&mut denials) {
             if run.applied_early.remove(&signed.id()) {
                 continue;
             }
-            *denies = run.replay.event(Arc::clone(signed))?.0 == Code::PolicyDenied;
+            *denies = run.replay.event(signed)?.0 == Code::PolicyDenied;
             if was_denied && !*denies {
                 run.applied_early.insert(signed.id());
             }

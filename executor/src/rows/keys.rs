@@ -9,6 +9,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::scope::{prefixes, tenant_of};
 use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::{Epoch, Height, ItemId, Kid};
+use smallvec::SmallVec;
 
 use super::{Account, Origin, RuleRow, Space, TicketRow};
 use crate::policy::PolicyId;
@@ -16,6 +17,9 @@ use crate::subject::{Kind, Subject};
 
 /// The key of a row.
 pub type Key = Vec<u8>;
+
+/// A key that needs no allocation, unless it is unusually long.
+pub(crate) type InlineKey = SmallVec<[u8; 128]>;
 
 /// A key range with an inclusive start and an exclusive end.
 pub type Bounds = (Key, Key);
@@ -46,7 +50,11 @@ pub fn describe_subtree(id: &[u8]) -> String {
 
 /// Concatenates the id of a subtree and `parts`.
 fn scoped(space: Space, scope: &str, parts: &[&[u8]]) -> Key {
-    let mut key = Vec::with_capacity(96);
+    inline(space, scope, parts).to_vec()
+}
+
+fn inline(space: Space, scope: &str, parts: &[&[u8]]) -> InlineKey {
+    let mut key = InlineKey::new();
     key.push(space as u8);
     key.extend_from_slice(scope.as_bytes());
     key.push(0);
@@ -102,7 +110,7 @@ pub fn administrators(from: Height) -> Key {
     key_of(Space::Administrators, &[&from.get().to_be_bytes()])
 }
 
-/// Returns the key of a registered key's row or of its bundle.
+/// Returns the key of a registered key's row or of its key list.
 #[must_use]
 pub fn by_kid(space: Space, kid: &Kid) -> Key {
     key_of(space, &[kid.0.as_bytes()])
@@ -156,7 +164,18 @@ pub fn marks(producer: ProducerId<'_>, stream: u32, group: u64) -> Key {
 /// Returns the key of a subject's score. The scope is a tenant, or `*` for the joint score.
 #[must_use]
 pub fn score(scope: &str, subject: &Subject) -> Key {
-    about(Space::Subjects, scope, subject, &[])
+    inline_score(scope, subject).to_vec()
+}
+
+/// Works like [`score`], for the lookup of each finding.
+pub(crate) fn inline_score(scope: &str, Subject { kind, value }: &Subject) -> InlineKey {
+    inline(Space::Subjects, scope, &[kind.as_str().as_bytes(), &[0], value.as_str().as_bytes()])
+}
+
+/// Returns the scope, the subject's kind and the subject's value in the key of a score.
+pub(crate) fn parts_of_score(key: &[u8]) -> Option<[&str; 3]> {
+    let mut parts = std::str::from_utf8(key.get(1..)?).ok()?.split('\0');
+    Some([parts.next()?, parts.next()?, parts.next()?])
 }
 
 /// Returns the key of a rule. A score has one rule for a scope, whatever its action.

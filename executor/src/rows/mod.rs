@@ -20,10 +20,11 @@ pub use log::{Heads, LogRow, Logs, RecentRoots, Reported};
 pub use name::RowName;
 pub use policy::{Account, Activity, Meter, Mode, Policies, Review, Revision, Usage};
 pub use registry::{
-    Administrators, Bundle, Conduct, EpochRow, Groups, KeyPart, KeyRow, Offense, Redriven, SeenTransaction,
-    Tenant, Terms, ValidatorQuarantine,
+    Administrators, Conduct, EpochRow, Groups, KeyListRow, KeyPart, KeyRow, Offense, Redriven,
+    SeenTransaction, Tenant, Terms, ValidatorQuarantine,
 };
 pub use rule::{Cause, Due, Held, Origin, Proposal, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow};
+pub(crate) use stream::USERS_MAX;
 pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, STREAMS_MAX, Stream};
 
 use cybermesh_proto::wire::{Wire, decode_canonical};
@@ -42,8 +43,8 @@ pub enum Space {
     Administrators = 3,
     /// Registered keys.
     Keys = 4,
-    /// The public-key bundles of registered keys.
-    Bundles = 5,
+    /// The key lists of registered keys.
+    KeyLists = 5,
     /// Every public key that is or was in use, by its hash.
     KeyParts = 6,
     /// The conduct and stream count of each producer.
@@ -86,7 +87,7 @@ pub enum Space {
     Tenants = 28,
     /// The number of rules of each tenant.
     RuleCounts = 29,
-    /// The hash of all decided signatures.
+    /// The hash of all decided signatures and nonces.
     Secret = 30,
     /// The paths of each tenant that have rules.
     Scopes = 31,
@@ -121,7 +122,7 @@ impl Space {
         Self::Epochs,
         Self::Administrators,
         Self::Keys,
-        Self::Bundles,
+        Self::KeyLists,
         Self::KeyParts,
         Self::Conduct,
         Self::Streams,
@@ -167,7 +168,7 @@ impl Space {
 }
 
 /// A kind of row.
-pub trait Row: Wire + Clone + PartialEq {
+pub trait Row: Wire + Clone + PartialEq + Sync {
     /// The key space of this row type.
     const SPACE: Space;
 }

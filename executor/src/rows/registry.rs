@@ -4,7 +4,7 @@ use cybermesh_proto::consensus::ValidatorSet;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::genesis::{Reach, Role};
-use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::limits::{
     ADMINISTRATORS_MAX, EVENT_TEXT_MAX, GROUPS_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX,
 };
@@ -75,7 +75,7 @@ impl KeyRow {
 /// The public keys of a registered key.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
-pub struct Bundle(pub KeyBundle);
+pub struct KeyListRow(pub KeyList);
 
 /// The reservation of a public key that is or was in use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -113,8 +113,8 @@ impl Default for Conduct {
 pub struct Administrators {
     /// The number of administrators that must sign a transaction.
     pub threshold: u8,
-    /// The administrators' bundles, sorted by key id.
-    pub keys: List<KeyBundle, ADMINISTRATORS_MAX>,
+    /// The administrators' key lists, sorted by key id.
+    pub keys: List<KeyList, ADMINISTRATORS_MAX>,
 }
 
 /// The validators of an epoch.
@@ -166,13 +166,13 @@ pub struct Redriven {
 
 /// The size limit of four terms with 64 types of 256 bytes each.
 const KEY_BYTES: usize = 80 * 1024;
-/// The size limit of 16 hybrid bundles.
+/// The size limit of 16 hybrid key lists.
 const ADMINISTRATORS_BYTES: usize = 128 * 1024;
 /// The size limit of 128 validators of 3.4 KB each, plus a height.
 const EPOCH_BYTES: usize = 513 * 1024;
 
 row!(KeyRow, Keys, "key row", KEY_BYTES);
-row!(Bundle, Bundles, "bundle row", 16 * 1024);
+row!(KeyListRow, KeyLists, "key list row", 16 * 1024);
 row!(KeyPart, KeyParts, "key part row", 16);
 row!(Tenant, Tenants, "tenant row", 80);
 row!(Conduct, Conduct, "conduct row", 16);

@@ -14,7 +14,7 @@ pub const STREAMS_MAX: u16 = 64;
 /// The sequence numbers in one group. The marks of a group share a row of about 170 bytes.
 pub const GROUP_SEQS: u64 = USERS_MAX as u64;
 /// The number of events that consume the sequence numbers of a group.
-const USERS_MAX: usize = 32;
+pub(crate) const USERS_MAX: usize = 32;
 
 /// The maximum number of conflicting events recorded in a group: two for each sequence number.
 pub const OTHERS_MAX: usize = 64;
@@ -84,7 +84,10 @@ impl Chunk {
 
     /// Sets the first `used` offsets.
     pub fn fill(&mut self, used: u64) {
-        (0..used.min(CHUNK_SEQS)).for_each(|offset| self.set(offset));
+        let used = used.min(CHUNK_SEQS);
+        let whole_bytes = usize::try_from(used / 8).unwrap_or_default();
+        self.bits.0.iter_mut().take(whole_bytes).for_each(|byte| *byte = u8::MAX);
+        (used & !7..used).for_each(|offset| self.set(offset));
     }
 
     /// Returns whether an offset (0–1,023) is set.
@@ -116,7 +119,8 @@ impl Chunk {
     /// Returns the first unset offset at or above `from`.
     #[must_use]
     pub fn first_hole(&self, from: u64) -> Option<u64> {
-        (from..CHUNK_SEQS).find(|offset| !self.contains(*offset))
+        let full_bytes = self.bits.0.iter().take_while(|byte| **byte == u8::MAX).count() as u64;
+        (from.max(full_bytes.saturating_mul(8))..CHUNK_SEQS).find(|offset| !self.contains(*offset))
     }
 
     fn byte(&self, offset: u64) -> Option<u8> {

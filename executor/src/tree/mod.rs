@@ -16,6 +16,7 @@ use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::{Entry, key_hash, scope_of, subtree_of, value_hash};
 
+use crate::parallel;
 use crate::rows::{Space, keys};
 use crate::score::ScoreRow;
 use crate::view::{Row, View, ViewError, Writes};
@@ -161,6 +162,16 @@ impl Tree {
     ///
     /// The call refuses unsorted or repeated keys, keys without a scope, oversized rows, and writes that change nothing.
     pub fn update(&self, writes: &Writes, salt: impl Fn(&[u8]) -> Digest) -> Result<TreeUpdate, ViewError> {
+        self.update_on(1, writes, salt)
+    }
+
+    /// Works like [`Self::update`], on several threads.
+    pub(crate) fn update_on(
+        &self,
+        threads: usize,
+        writes: &Writes,
+        salt: impl Fn(&[u8]) -> Digest,
+    ) -> Result<TreeUpdate, ViewError> {
         if !writes.is_sorted_by(|(one, _), (next, _)| one < next) {
             return Err(ViewError::Fault("the keys of the writes are not strictly ascending".into()));
         }
@@ -170,20 +181,17 @@ impl Tree {
             let id = group.first().and_then(|(key, _)| subtree_of(key));
             let id = id.ok_or_else(|| ViewError::Fault("the key of a write has no scope".into()))?;
             let before = self.subtree(id).map(|subtree| subtree.rows.clone()).unwrap_or_default();
-            let mut changes = Vec::with_capacity(group.len());
-            for (key, value) in group {
-                let hash = key_hash(key);
-                let leaf = value.as_deref().map(|value| RowLeaf::of(key, value)).transpose()?;
-                if before.get(&hash).map(|old| old.value) == leaf.map(|new| new.value) {
-                    return Err(ViewError::Fault(format!(
-                        "the write to the hashed key {hash} changes nothing"
-                    )));
-                }
-                key_hashes.push(hash);
-                changes.push((hash, leaf));
-            }
+            let changes = parallel::map(threads, group, &|writes| {
+                writes.iter().map(|(key, value)| change_of(&before, key, value.as_deref())).collect()
+            });
+            let mut changes = changes.into_iter().collect::<Result<Vec<_>, _>>()?;
+            key_hashes.extend(changes.iter().map(|(hash, _)| *hash));
             changes.sort_unstable_by_key(|(hash, _)| *hash);
-            changed.push(Subtree { id: id.to_vec(), salt: salt(id), rows: before.update(&changes) });
+            changed.push(Subtree {
+                id: id.to_vec(),
+                salt: salt(id),
+                rows: before.update_at(0, &changes, threads),
+            });
         }
         let subtrees = changed.iter().map(|subtree| subtree.id.clone()).collect();
         Ok(TreeUpdate { tree: self.with_subtrees(changed), key_hashes, subtrees })
@@ -281,6 +289,20 @@ impl Subtree {
     const fn entry(&self) -> Entry {
         Entry { root: self.rows.hash, rows: self.rows.len, salt: self.salt }
     }
+}
+
+/// Returns the change of a subtree that a write causes.
+fn change_of(
+    before: &Trie<RowLeaf>,
+    key: &[u8],
+    value: Option<&[u8]>,
+) -> Result<Leaf<Option<RowLeaf>>, ViewError> {
+    let hash = key_hash(key);
+    let leaf = value.map(|value| RowLeaf::of(key, value)).transpose()?;
+    if before.get(&hash).map(|old| old.value) == leaf.map(|new| new.value) {
+        return Err(ViewError::Fault(format!("the write to the hashed key {hash} changes nothing")));
+    }
+    Ok((hash, leaf))
 }
 
 impl RowLeaf {

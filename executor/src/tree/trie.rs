@@ -1,7 +1,8 @@
 //! One immutable sparse Merkle tree. An update copies the changed paths, and shares all other nodes.
 //!
 //! The shape depends only on the leaves. A branch of at most [`BUCKET_MAX`] leaves is one sorted array, whose inner
-//! hashes are computed on demand.
+//! hashes are computed on demand. An inner node holds two levels of the tree, which halves the allocations of an update and
+//! the cache misses of a lookup.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,15 +11,18 @@ use std::sync::Arc;
 use cybermesh_proto::Digest;
 use cybermesh_proto::state_proof::{EMPTY_STATE, StateLeaf, bit, inner_hash, root_of_leaves};
 use cybermesh_proto::state_range::{Span, StateRange};
+use smallvec::SmallVec;
 
-/// With up to 8 leaves in a bucket, a row takes about 110 bytes, and a change hashes about 12 nodes of its bucket.
+use crate::parallel::join;
+
+/// With up to 8 leaves in a bucket, a row takes about 110 bytes, and a change hashes about 10 nodes of its bucket.
 const BUCKET_MAX: usize = 8;
 
 /// The stamp of a leaf that never counts as old.
 pub(super) const NEVER: u64 = u64::MAX;
 
 /// The content of a leaf.
-pub(super) trait Value: Clone {
+pub(super) trait Value: Clone + Send + Sync {
     /// Returns the hash of the leaf's value.
     fn hash(&self) -> Digest;
 
@@ -44,7 +48,21 @@ pub(super) struct Trie<V> {
 #[derive(Clone)]
 enum Node<V> {
     Bucket(Arc<[Leaf<V>]>),
-    Inner(Arc<(Trie<V>, Trie<V>)>),
+    Inner(Arc<[Half<V>; 2]>),
+}
+
+/// The level between an inner node and its four children.
+#[derive(Clone)]
+struct Half<V> {
+    hash: Digest,
+    quarters: [Trie<V>; 2],
+}
+
+/// A branch at any level, as a proof sees it.
+enum Branch<'a, V> {
+    Trie(&'a Trie<V>),
+    Half(&'a Half<V>),
+    Leaves(&'a [Leaf<V>]),
 }
 
 impl<V> Default for Trie<V> {
@@ -69,25 +87,29 @@ impl<V: Value> Trie<V> {
         loop {
             match &branch.node {
                 Node::Bucket(leaves) => return leaves.iter().find(|leaf| leaf.0 == *key).map(|leaf| &leaf.1),
-                Node::Inner(halves) => branch = if bit(key, depth) { &halves.1 } else { &halves.0 },
+                Node::Inner(halves) => branch = quarters(halves).into_iter().nth(quarter_of(key, depth))?,
             }
-            depth = depth.saturating_add(1);
+            depth = depth.saturating_add(2);
         }
     }
 
     /// Returns the tree after the changes, which must ascend strictly by key. `None` deletes a leaf.
     pub(super) fn update(&self, changes: &[Leaf<Option<V>>]) -> Self {
-        self.update_at(0, changes)
+        self.update_at(0, changes, 1)
     }
 
-    fn update_at(&self, depth: usize, changes: &[Leaf<Option<V>>]) -> Self {
+    /// Works like [`Self::update`] for a branch at `depth`, on several threads.
+    pub(super) fn update_at(&self, depth: usize, changes: &[Leaf<Option<V>>], threads: usize) -> Self {
         match &self.node {
             _ if changes.is_empty() => self.clone(),
-            Node::Bucket(leaves) => Self::build(depth, &merge(leaves, changes)),
+            Node::Bucket(leaves) => Self::merge(depth, leaves, changes),
             Node::Inner(halves) => {
-                let (left, right) = split(changes, depth);
+                let [left, right] = &**halves;
+                let [low, high] = split(changes, depth);
                 let below = depth.saturating_add(1);
-                let branch = Self::inner([halves.0.update_at(below, left), halves.1.update_at(below, right)]);
+                let left = |threads| left.update_at(below, low, threads);
+                let right = |threads| right.update_at(below, high, threads);
+                let branch = Self::inner(join(threads, changes.len(), left, right));
                 if branch.len > BUCKET_MAX as u64 {
                     return branch;
                 }
@@ -96,10 +118,30 @@ impl<V: Value> Trie<V> {
         }
     }
 
+    /// Applies sorted changes to sorted leaves.
+    fn merge(depth: usize, leaves: &[Leaf<V>], changes: &[Leaf<Option<V>>]) -> Self {
+        let mut merged = SmallVec::<[Leaf<V>; 2 * BUCKET_MAX]>::new();
+        let mut leaves = leaves.iter().peekable();
+        for (key, value) in changes {
+            while let Some(leaf) = leaves.next_if(|leaf| leaf.0 <= *key) {
+                if leaf.0 < *key {
+                    merged.push(leaf.clone());
+                }
+            }
+            merged.extend(value.clone().map(|value| (*key, value)));
+        }
+        merged.extend(leaves.cloned());
+        Self::build(depth, &merged)
+    }
+
     fn build(depth: usize, leaves: &[Leaf<V>]) -> Self {
+        if leaves.is_empty() {
+            return Self::default();
+        }
         if leaves.len() > BUCKET_MAX {
-            let (left, right) = split(leaves, depth);
-            return Self::inner([left, right].map(|half| Self::build(depth.saturating_add(1), half)));
+            let quarter = |leaves| Self::build(depth.saturating_add(2), leaves);
+            let half = |leaves| Half::new(split(leaves, depth.saturating_add(1)).map(quarter));
+            return Self::inner(split(leaves, depth).map(half));
         }
         Self {
             hash: bucket_hash(leaves, depth),
@@ -109,38 +151,30 @@ impl<V: Value> Trie<V> {
         }
     }
 
-    fn inner(halves: [Self; 2]) -> Self {
+    fn inner(halves: [Half<V>; 2]) -> Self {
         let [left, right] = &halves;
-        let len = left.len.saturating_add(right.len);
-        // A deletion can leave a single leaf, which has the same hash at any depth.
-        let hash = match len {
-            0 | 1 if right.len == 0 => left.hash,
-            1 => right.hash,
-            _ => inner_hash(&left.hash, &right.hash),
-        };
-        Self { hash, len, stamp: left.stamp.min(right.stamp), node: Node::Inner(Arc::new(halves.into())) }
+        Self {
+            hash: parent_hash((left.hash, left.len()), (right.hash, right.len())),
+            len: left.len().saturating_add(right.len()),
+            stamp: quarters(&halves).iter().map(|quarter| quarter.stamp).fold(NEVER, u64::min),
+            node: Node::Inner(Arc::new(halves)),
+        }
     }
 
     /// Returns the leaves whose keys are at least `from`, ascending.
     pub(super) fn leaves_from(&self, from: Digest) -> impl Iterator<Item = &Leaf<V>> {
-        let mut later = Vec::new();
-        let mut branch = self;
+        let mut later = vec![self];
         let mut depth = 0;
-        while let Node::Inner(halves) = &branch.node {
-            if bit(&from, depth) {
-                branch = &halves.1;
-            } else {
-                branch = &halves.0;
-                later.push(&halves.1);
-            }
-            depth = depth.saturating_add(1);
+        while let Some(Node::Inner(halves)) = later.last().copied().map(|branch| &branch.node) {
+            later.pop();
+            later.extend(quarters(halves).into_iter().skip(quarter_of(&from, depth)).rev());
+            depth = depth.saturating_add(2);
         }
-        later.push(branch);
         let buckets = std::iter::from_fn(move || {
             loop {
                 match &later.pop()?.node {
                     Node::Bucket(leaves) => return Some(leaves.iter()),
-                    Node::Inner(halves) => later.extend([&halves.1, &halves.0]),
+                    Node::Inner(halves) => later.extend(quarters(halves).into_iter().rev()),
                 }
             }
         });
@@ -167,10 +201,10 @@ impl<V: Value> Trie<V> {
                         );
                     }
                     Open::Branch(Self { node: Node::Inner(halves), .. }, span) => {
-                        for (half, span) in
-                            [&halves.0, &halves.1].into_iter().zip(<[Span; 2]>::from(span.halves()?))
-                        {
-                            open.insert(Reverse((half.stamp, span.low())), Open::Branch(half, span));
+                        let (low, high) = span.halves()?;
+                        let spans = [low.halves()?, high.halves()?].into_iter().flat_map(<[Span; 2]>::from);
+                        for (quarter, span) in quarters(halves).into_iter().zip(spans) {
+                            open.insert(Reverse((quarter.stamp, span.low())), Open::Branch(quarter, span));
                         }
                     }
                 }
@@ -178,29 +212,15 @@ impl<V: Value> Trie<V> {
         })
     }
 
-    /// Returns both halves of a branch of at least two leaves.
-    fn halves(&self, depth: usize) -> [Self; 2] {
-        match &self.node {
-            Node::Inner(halves) => (**halves).clone().into(),
-            Node::Bucket(leaves) => {
-                <[_; 2]>::from(split(leaves, depth)).map(|half| Self::build(depth.saturating_add(1), half))
-            }
-        }
-    }
-
-    /// Returns the leaf of a branch of at most one leaf.
-    fn only_leaf(&self) -> Option<StateLeaf> {
-        self.leaves_from(Digest::ZERO).next().map(state_leaf)
-    }
-
     /// Returns the leaf at the end of a key's path, and the sibling hashes from there up.
     pub(super) fn path(&self, key: &Digest) -> (Option<StateLeaf>, Vec<Digest>) {
         let mut siblings = Vec::new();
-        let mut branch = self.clone();
-        while branch.len > 1 {
-            let [left, right] = branch.halves(siblings.len());
-            let (own, other) = if bit(key, siblings.len()) { (right, left) } else { (left, right) };
-            siblings.push(other.hash);
+        let mut branch = Branch::Trie(self);
+        while branch.len() > 1 {
+            let depth = siblings.len();
+            let [left, right] = branch.halves(depth);
+            let (own, other) = if bit(key, depth) { (right, left) } else { (left, right) };
+            siblings.push(other.hash(depth.saturating_add(1)));
             branch = own;
         }
         siblings.reverse();
@@ -209,22 +229,108 @@ impl<V: Value> Trie<V> {
 
     /// Appends the proof of the leaves with `from <= key <= to`. `span` is the span of this branch.
     pub(super) fn prove_range(&self, span: Span, from: &Digest, to: &Digest, proof: &mut RangeProof) {
+        Branch::Trie(self).prove_range(span, from, to, proof);
+    }
+}
+
+impl<V: Value> Half<V> {
+    fn new(quarters: [Trie<V>; 2]) -> Self {
+        let [left, right] = &quarters;
+        Self { hash: parent_hash((left.hash, left.len), (right.hash, right.len)), quarters }
+    }
+
+    const fn len(&self) -> u64 {
+        let [left, right] = &self.quarters;
+        left.len.saturating_add(right.len)
+    }
+
+    fn update_at(&self, depth: usize, changes: &[Leaf<Option<V>>], threads: usize) -> Self {
+        if changes.is_empty() {
+            return self.clone();
+        }
+        let [left, right] = &self.quarters;
+        let [low, high] = split(changes, depth);
+        let below = depth.saturating_add(1);
+        let left = |threads| left.update_at(below, low, threads);
+        let right = |threads| right.update_at(below, high, threads);
+        Self::new(join(threads, changes.len(), left, right))
+    }
+}
+
+impl<V: Value> Branch<'_, V> {
+    fn hash(&self, depth: usize) -> Digest {
+        match *self {
+            Self::Trie(trie) => trie.hash,
+            Self::Half(half) => half.hash,
+            Self::Leaves(leaves) => bucket_hash(leaves, depth),
+        }
+    }
+
+    const fn len(&self) -> u64 {
+        match *self {
+            Self::Trie(trie) => trie.len,
+            Self::Half(half) => half.len(),
+            Self::Leaves(leaves) => leaves.len() as u64,
+        }
+    }
+
+    /// Returns both halves of a branch of at least two leaves.
+    fn halves(&self, depth: usize) -> [Self; 2] {
+        match *self {
+            Self::Trie(Trie { node: Node::Inner(halves), .. }) => halves.each_ref().map(Self::Half),
+            Self::Trie(Trie { node: Node::Bucket(leaves), .. }) => split(leaves, depth).map(Self::Leaves),
+            Self::Half(half) => half.quarters.each_ref().map(Self::Trie),
+            Self::Leaves(leaves) => split(leaves, depth).map(Self::Leaves),
+        }
+    }
+
+    /// Returns the leaf of a branch of at most one leaf.
+    fn only_leaf(&self) -> Option<StateLeaf> {
+        match *self {
+            Self::Trie(trie) => trie.leaves_from(Digest::ZERO).next().map(state_leaf),
+            Self::Half(half) => half.quarters.iter().find_map(|quarter| Self::Trie(quarter).only_leaf()),
+            Self::Leaves(leaves) => leaves.first().map(state_leaf),
+        }
+    }
+
+    fn prove_range(&self, span: Span, from: &Digest, to: &Digest, proof: &mut RangeProof) {
         if !span.overlaps(from, to) {
-            return proof.outside.push(self.hash);
+            return proof.outside.push(self.hash(span.depth()));
         }
         match span.halves() {
-            Some((low, high)) if self.len > 1 => {
+            Some((low, high)) if self.len() > 1 => {
                 proof.shape.push(StateRange::INNER);
                 let [left, right] = self.halves(span.depth());
                 left.prove_range(low, from, to, proof);
                 right.prove_range(high, from, to, proof);
             }
             _ => {
-                proof.shape.push(if self.len == 0 { StateRange::EMPTY } else { StateRange::LEAF });
+                proof.shape.push(if self.len() == 0 { StateRange::EMPTY } else { StateRange::LEAF });
                 proof.leaves.extend(self.only_leaf());
             }
         }
     }
+}
+
+/// Returns the hash of a branch from the hash and the number of leaves of each half.
+fn parent_hash((left, left_len): (Digest, u64), (right, right_len): (Digest, u64)) -> Digest {
+    // A single leaf has the same hash at any depth.
+    match (left_len, right_len) {
+        (0 | 1, 0) => left,
+        (0, 1) => right,
+        _ => inner_hash(&left, &right),
+    }
+}
+
+/// Returns the children of an inner node, ascending.
+const fn quarters<V>([left, right]: &[Half<V>; 2]) -> [&Trie<V>; 4] {
+    let ([first, second], [third, fourth]) = (&left.quarters, &right.quarters);
+    [first, second, third, fourth]
+}
+
+/// Returns the position of a key's path among the children of an inner node at `depth`.
+fn quarter_of(key: &Digest, depth: usize) -> usize {
+    (usize::from(bit(key, depth)) << 1) | usize::from(bit(key, depth.saturating_add(1)))
 }
 
 fn state_leaf<V: Value>((key, value): &Leaf<V>) -> StateLeaf {
@@ -240,22 +346,6 @@ fn bucket_hash<V: Value>(leaves: &[Leaf<V>], depth: usize) -> Digest {
 }
 
 /// Splits sorted leaves by the step of their paths at `depth`.
-fn split<V>(leaves: &[Leaf<V>], depth: usize) -> (&[Leaf<V>], &[Leaf<V>]) {
-    leaves.split_at(leaves.partition_point(|leaf| !bit(&leaf.0, depth)))
-}
-
-/// Applies sorted changes to sorted leaves.
-fn merge<V: Clone>(leaves: &[Leaf<V>], changes: &[Leaf<Option<V>>]) -> Vec<Leaf<V>> {
-    let mut merged = Vec::with_capacity(leaves.len().saturating_add(changes.len()));
-    let mut leaves = leaves.iter().peekable();
-    for (key, value) in changes {
-        while let Some(leaf) = leaves.next_if(|leaf| leaf.0 <= *key) {
-            if leaf.0 < *key {
-                merged.push(leaf.clone());
-            }
-        }
-        merged.extend(value.clone().map(|value| (*key, value)));
-    }
-    merged.extend(leaves.cloned());
-    merged
+fn split<V>(leaves: &[Leaf<V>], depth: usize) -> [&[Leaf<V>]; 2] {
+    leaves.split_at(leaves.partition_point(|leaf| !bit(&leaf.0, depth))).into()
 }

@@ -42,7 +42,7 @@ impl Qsl {
                 key.role().as_str()
             ));
         }
-        Ok(Self { kid: key.bundle().kid().to_string(), key: Arc::new(key) })
+        Ok(Self { kid: key.key_list().kid().to_string(), key: Arc::new(key) })
     }
 
     /// Returns `{source, detail-type, resources, detail}` for the JSON of a record, or the reason why the record

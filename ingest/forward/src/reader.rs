@@ -125,7 +125,7 @@ impl<S: Source> Reader<S> {
         let (mut count, mut records, mut bytes) = (0, 0, 0);
         for height in self.pending.iter().take(BATCH_HEIGHTS_MAX) {
             records += height.leaves.len();
-            bytes += height.leaves.iter().map(|leaf| leaf.value.len()).sum::<usize>();
+            bytes += height.leaves.iter().map(|leaf| leaf.value.len() + leaf.event.len()).sum::<usize>();
             if count > 0 && (records > BATCH_RECORDS_MAX || bytes > BATCH_BYTES_MAX) {
                 break;
             }

@@ -7,8 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use cybermesh_client::ProvenHeight;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::merkle::{BlockTree, leaf_hash};
-use cybermesh_proto::message::leaf_bytes;
+use cybermesh_proto::merkle::BlockTree;
+use cybermesh_proto::message::outbox_leaf_hash;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
@@ -84,7 +84,7 @@ pub(crate) fn render<'a>(
 ) -> Rendered<'a> {
     let mut rendered = Rendered::default();
     for ProvenHeight { decision, leaves, .. } in heights {
-        let tree = route.proof.then(|| outbox_tree(leaves));
+        let tree = if route.proof { outbox_tree(leaves) } else { None };
         for (index, leaf) in (0_u32..).zip(leaves) {
             if !route.has_topic(&leaf.topic)
                 || left_out.contains(&RecordId { height: decision.height, index })
@@ -107,8 +107,10 @@ pub(crate) fn render<'a>(
     rendered
 }
 
-fn outbox_tree(leaves: &[Leaf]) -> BlockTree {
-    BlockTree::of_hashes(&leaves.iter().map(|leaf| leaf_hash(&leaf_bytes(leaf))).collect::<Vec<_>>())
+/// The source has hashed the same leaves to verify their height, so the tree exists.
+fn outbox_tree(leaves: &[Leaf]) -> Option<BlockTree> {
+    let hashes: Vec<_> = leaves.iter().map(outbox_leaf_hash).collect::<Result<_, _>>().ok()?;
+    Some(BlockTree::of_hashes(&hashes))
 }
 
 /// Routes a kept record by the current settings and at the current time, or returns the reason against sending it.

@@ -61,7 +61,7 @@ pub fn route(
                 return Err(Failure::not_found(what).with_remedy(remedy));
             }
             let keys = open_keys(file)?;
-            kid = Some(keys.bundle().kid());
+            kid = Some(keys.key_list().kid());
             Qsl::new(keys).map(Format::Qsl)
         }
     };

@@ -1,4 +1,5 @@
-//! The task of one HTTP source: it maps the queued requests, numbers their events in batches, and settles them.
+//! The task of one HTTP source: it maps the queued requests, numbers their events in batches, and keeps several
+//! batches in flight.
 //!
 //! The task accepts a request only while a node answers, and then finishes all its records, even if the client has
 //! left. A request that was not accepted has given no event, so its client can repeat it. Only a crash or a stop with
@@ -8,15 +9,16 @@ use std::collections::BTreeMap;
 use std::iter::Enumerate;
 use std::sync::Arc;
 
-use cybermesh_client::submitter::{Fate, Submitter};
-use cybermesh_client::{BATCH_EVENTS_MAX, Counter, UnsignedEvent, unused_seq};
+use cybermesh_client::submitter::{Fate, StreamState, Submitter};
+use cybermesh_client::{Counter, Pipeline, Place, UnsignedEvent, unused_seq};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::message::pb::event::v1::Event;
-use cybermesh_proto::{Code, Refusal};
+use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::time::timeout_at;
 
 use crate::DirectSource;
 use crate::http_body::Records;
@@ -122,10 +124,10 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// Maps records until a batch is full or no request waits. The function blocks.
-    fn fill(mut self) -> Self {
+    /// Maps records until `room` events wait, or no request does. The function blocks.
+    fn fill(mut self, room: usize) -> Self {
         for _ in 0..BATCH_RECORDS_MAX {
-            if self.mapped.len() >= BATCH_EVENTS_MAX {
+            if self.mapped.len() >= room {
                 break;
             }
             let Some(mut request) = self.current.take().or_else(|| self.requests.try_recv().ok()) else {
@@ -139,6 +141,41 @@ impl Backlog {
             }
         }
         self
+    }
+
+    /// Fills the next batch. While the pipeline gathers, further requests join a batch that has no critical event.
+    async fn gather(mut self, pipeline: &Pipeline<Vec<Mapped>>) -> Result<Self, Failure> {
+        let room = pipeline.room();
+        loop {
+            self = blocking(move || self.fill(room)).await?;
+            let is_urgent = self.mapped.iter().any(|mapped| Place::of(&mapped.fields) == Place::Last);
+            let is_closed = is_urgent || self.current.is_some() || self.mapped.len() >= room;
+            let Some(until) = pipeline.gathers_until().filter(|_| !is_closed) else { return Ok(self) };
+            let Ok(Some(request)) = timeout_at(until, self.requests.recv()).await else { return Ok(self) };
+            self.current = Some(request);
+        }
+    }
+
+    /// Numbers up to `room` events from `next_seq`, and refuses those that the nodes would refuse.
+    fn number(
+        &mut self,
+        room: usize,
+        (kid, mut next_seq): (Kid, u64),
+        state: &StreamState,
+    ) -> (Vec<UnsignedEvent>, Vec<Mapped>) {
+        let (mut events, mut batch) = (Vec::new(), Vec::new());
+        for mapped in self.mapped.drain(..self.mapped.len().min(room)) {
+            let event = UnsignedEvent::new(mapped.fields.clone(), kid, self.source.stream, next_seq);
+            match event.and_then(|event| state.check(&event).map(|()| event)) {
+                Ok(event) => {
+                    next_seq = next_seq.saturating_add(1);
+                    events.push(event);
+                    batch.push(mapped);
+                }
+                Err(refusal) => mapped.refuse(&self.source, &refusal),
+            }
+        }
+        (events, batch)
     }
 
     fn map(&mut self, record: usize, Request { envelope, report, .. }: &Request) {
@@ -156,55 +193,66 @@ impl Backlog {
     }
 }
 
-/// Serves the queue of a source until its sender is dropped. The requests that arrive during a batch share the next.
+/// Serves the queue of a source until its sender is dropped.
 pub(crate) async fn submit_batches(
     source: Arc<DirectSource>,
-    mut submitter: Submitter,
+    submitter: Submitter,
     mut counter: Counter,
     requests: mpsc::Receiver<Request>,
 ) -> Result<(), Failure> {
+    let kid = submitter.kid();
+    let mut pipeline = Pipeline::<Vec<Mapped>>::new(submitter);
     let mut backlog = Backlog { source: Arc::clone(&source), requests, current: None, mapped: Vec::new() };
     loop {
-        if backlog.current.is_none() && backlog.mapped.is_empty() {
-            let Some(request) = backlog.requests.recv().await else { return Ok(()) };
-            backlog.current = Some(request);
+        let has_work = backlog.current.is_some() || !backlog.mapped.is_empty();
+        let can_send = has_work && pipeline.room() > 0;
+        tokio::select! {
+            biased;
+            Some(to_renumber) = pipeline.finished() => {
+                backlog.mapped.extend(to_renumber?);
+                continue;
+            }
+            request = backlog.requests.recv(), if !has_work => {
+                let Some(request) = request else { return Ok(()) };
+                backlog.current = Some(request);
+                continue;
+            }
+            () = std::future::ready(()), if can_send => {}
         }
-        let state = submitter.state().await;
-        backlog = blocking(move || backlog.fill()).await?;
-        if backlog.mapped.is_empty() {
-            continue;
-        }
+        let state = pipeline.state().await;
+        backlog = backlog.gather(&pipeline).await?;
         let highest_seq = state.stream.top;
-        let mut next_seq = unused_seq(counter.next_seq, highest_seq);
-        if next_seq != counter.next_seq {
+        let first_seq = unused_seq(counter.next_seq, highest_seq);
+        let (events, batch) = backlog.number(pipeline.room(), (kid, first_seq), &state);
+        let Some(next_seq) = events.last().map(|last| last.seq.saturating_add(1)) else { continue };
+        if first_seq != counter.next_seq {
             tracing::warn!(event = "gateway_numbers_skipped", source = source.name.as_str(), highest_seq);
         }
-        let (mut events, mut batch) = (Vec::new(), Vec::new());
-        for mapped in backlog.mapped.drain(..backlog.mapped.len().min(BATCH_EVENTS_MAX)) {
-            let event = UnsignedEvent::new(mapped.fields.clone(), submitter.kid(), source.stream, next_seq);
-            match event.and_then(|event| state.check(&event).map(|()| event)) {
-                Ok(event) => {
-                    next_seq = next_seq.saturating_add(1);
-                    events.push(event);
-                    batch.push(mapped);
-                }
-                Err(refusal) => mapped.refuse(&source, &refusal),
-            }
-        }
         counter = blocking(move || counter.advance_to(next_seq).map(|()| counter)).await??;
-        let fates = submitter.settle(&events).await?;
-        for ((mapped, event), fate) in batch.into_iter().zip(events).zip(fates) {
-            match fate {
-                Fate::Decided { outcome, height } => {
-                    let (record, id, outcome) = (mapped.record, event.id.to_string(), outcome.name());
-                    mapped
-                        .report
-                        .send_modify(|report| report.add_decided(Decided { record, id, outcome, height }));
-                }
-                Fate::Refused(refusal) => mapped.refuse(&source, &refusal),
-                // Another program has used the number, so the event gets a new one.
-                Fate::NumberTaken => backlog.mapped.push(mapped),
+        let source = Arc::clone(&source);
+        pipeline.send(events, move |events, fates| report_fates(&source, batch, events, fates));
+    }
+}
+
+/// Reports the fates of a batch to its requests. Returns the events whose numbers another program has used.
+fn report_fates(
+    source: &DirectSource,
+    batch: Vec<Mapped>,
+    events: Vec<UnsignedEvent>,
+    fates: Vec<Fate>,
+) -> Vec<Mapped> {
+    let mut to_renumber = Vec::new();
+    for ((mapped, event), fate) in batch.into_iter().zip(events).zip(fates) {
+        match fate {
+            Fate::Decided { outcome, height } => {
+                let (record, id, outcome) = (mapped.record, event.id.to_string(), outcome.name());
+                mapped
+                    .report
+                    .send_modify(|report| report.add_decided(Decided { record, id, outcome, height }));
             }
+            Fate::Refused(refusal) => mapped.refuse(source, &refusal),
+            Fate::NumberTaken => to_renumber.push(mapped),
         }
     }
+    to_renumber
 }

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use cybermesh_client::DenyRules;
+use cybermesh_client::{DenyRules, UnsignedEvent};
 use cybermesh_ingest::kafka::{
     Connection, KafkaError, Polled, REQUEST_TIMEOUT, RETRY_BACKOFF_MS, TopicPartition, await_deliveries,
-    headers, is_out_of_range, kafka_offset, kafka_partition, record, text, truncate_to_ms,
+    headers, is_out_of_range, kafka_offset, kafka_partition, record, text,
 };
 use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_proto::Kid;
@@ -44,8 +44,8 @@ pub trait GatewaySigner {
     /// Returns the ID of the signing key, and the newest known `deny` rules for it.
     fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyRules>), String>;
 
-    /// Signs an encoded event and returns the encoded signed event.
-    fn sign(&mut self, source: &Source, event: Vec<u8>) -> Result<Vec<u8>, String>;
+    /// Signs consecutive events of one stream, and returns their encoded bundles.
+    fn sign(&mut self, source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String>;
 
     /// Asks a node for the highest sequence number that the chain has seen in `stream`.
     fn progress(&mut self, source: &Source, stream: u32) -> Result<StreamProgress, String>;
@@ -115,6 +115,16 @@ struct Assigned {
     /// The ends of the log at the assignment, so that a new source skips no record that arrives during the wait.
     log: Watermarks,
     backlog: BacklogWatch,
+}
+
+/// The content of the next transaction.
+#[derive(Default)]
+struct Draft {
+    /// The events of each partition.
+    events: BTreeMap<TopicPartition, Vec<UnsignedEvent>>,
+    /// The dead letters, each with its topic.
+    dead_letters: Vec<(String, Record)>,
+    checkpoints: BTreeMap<TopicPartition, Committed>,
 }
 
 /// One gateway instance, which is a member of the consumer group.
@@ -194,8 +204,7 @@ impl<'a> Gateway<'a> {
         batch: Vec<(TopicPartition, Record)>,
         signer: &mut dyn GatewaySigner,
     ) -> Result<(), GatewayError> {
-        let mut records = Vec::with_capacity(batch.len());
-        let mut checkpoints = BTreeMap::new();
+        let mut draft = Draft::default();
         let mut dead_letters = Vec::new();
         let (start_us, mut spans) = (now_us(), Vec::new());
         for (tp, record) in batch {
@@ -204,28 +213,26 @@ impl<'a> Gateway<'a> {
             let (producer, rules) = signer.producer(source).map_err(GatewayError::Signer)?;
             let has_new_rules = stream.adopt(Origin::of_partition(producer, &source.mapping, &rules));
             if has_new_rules {
-                checkpoints.insert(tp.clone(), (record.offset, Some(stream.checkpoint().clone())));
+                draft.checkpoints.insert(tp.clone(), (record.offset, Some(stream.checkpoint().clone())));
             }
             let (events, refusal) = stream.next_events(&record, &source.mapping, &rules);
-            let (key, checkpoint) = (Some(stream.record_key().into_bytes()), stream.checkpoint().clone());
-            if has_new_rules || records.len().saturating_add(events.len()) as u64 > TRANSACTION_RECORDS_MAX {
-                self.transact(&std::mem::take(&mut records), &std::mem::take(&mut checkpoints))?;
+            let checkpoint = stream.checkpoint().clone();
+            let count = draft.events.values().map(Vec::len).fold(events.len(), usize::saturating_add);
+            if has_new_rules || count as u64 > TRANSACTION_RECORDS_MAX {
+                self.commit(std::mem::take(&mut draft), signer)?;
             }
-            for event in events {
-                spans.extend(traces::gateway_span(&event, &source.topic, start_us));
-                let value = Some(signer.sign(source, event).map_err(GatewayError::Signer)?);
-                records.push((source.to.clone(), Record { key: key.clone(), value, ..Record::default() }));
-            }
+            spans.extend(
+                events.iter().filter_map(|event| traces::gateway_span(&event.bytes, &source.topic, start_us)),
+            );
+            draft.events.entry(tp.clone()).or_default().extend(events);
             if let Some(refusal) = refusal {
-                records.push((
-                    source.dead_letter_topic(),
-                    dead_letter(&tp.topic, tp.partition, &record, &refusal),
-                ));
+                let letter = dead_letter(&tp.topic, tp.partition, &record, &refusal);
+                draft.dead_letters.push((source.dead_letter_topic(), letter));
                 dead_letters.push((tp.clone(), record.offset, refusal));
             }
-            checkpoints.insert(tp, (record.offset.saturating_add(1), Some(checkpoint)));
+            draft.checkpoints.insert(tp, (record.offset.saturating_add(1), Some(checkpoint)));
         }
-        self.transact(&records, &checkpoints)?;
+        self.commit(draft, signer)?;
         spans.into_iter().for_each(|span| traces::end(span, now_us()));
         if let Some((tp, offset, refusal)) = dead_letters.first() {
             let topic = &tp.topic;
@@ -236,12 +243,27 @@ impl<'a> Gateway<'a> {
         Ok(())
     }
 
+    /// Signs the events of each partition in bundles, and writes the transaction.
+    fn commit(&self, draft: Draft, signer: &mut dyn GatewaySigner) -> Result<(), GatewayError> {
+        let mut records = draft.dead_letters;
+        for (tp, events) in draft.events {
+            let Some((source, stream)) = self.settings.source(&tp.topic).zip(self.streams.get(&tp)) else {
+                continue;
+            };
+            for bundle in signer.sign(source, events).map_err(GatewayError::Signer)? {
+                let key = Some(stream.record_key().into_bytes());
+                records.push((source.to.clone(), Record { key, value: Some(bundle), ..Record::default() }));
+            }
+        }
+        self.transact(&records, &draft.checkpoints)
+    }
+
     /// Reads the next batch. A rebalance discards the records read so far, because their partitions may have
     /// moved.
     fn read_batch(&mut self) -> Result<Vec<(TopicPartition, Record)>, GatewayError> {
         let mut batch = Batch::new();
-        while let Some(wait) = batch.wait(Instant::now()) {
-            let polled = self.consumer.poll(truncate_to_ms(wait)).transpose();
+        while let Some(wait) = batch.wait() {
+            let polled = self.consumer.poll(wait).transpose();
             let rebalance = self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take();
             if let Some(tps) = rebalance {
                 self.on_assigned(tps)?;
@@ -250,7 +272,7 @@ impl<'a> Gateway<'a> {
             match polled {
                 Ok(Some(message)) => {
                     let Polled::Record(tp, record) = record(&message) else { continue };
-                    batch.push(Instant::now(), tp, record);
+                    batch.push(tp, record);
                 }
                 Ok(None) => break,
                 Err(error) if is_fatal(&error) => return Err(error.into()),

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_client::submitter::first_recent_state;
-use cybermesh_client::{Counter, DenyRules, KeySigner};
+use cybermesh_client::submitter::{StreamState, first_recent_state};
+use cybermesh_client::{Counter, DenyRules, KeySigner, UnsignedEvent};
 use cybermesh_service::Failure;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
@@ -33,8 +33,8 @@ pub(crate) struct Key {
     /// The key file, beside which the files of its sources lie by default.
     pub(crate) file: PathBuf,
     pub(crate) signer: Arc<KeySigner>,
-    /// The newest proven rules, with the time of their decision.
-    proven: watch::Sender<Option<(u64, Arc<DenyRules>)>>,
+    /// The newest proven rights and rules.
+    proven: watch::Sender<Option<Arc<StreamState>>>,
 }
 
 impl Key {
@@ -45,17 +45,25 @@ impl Key {
 
     /// Returns the newest rules that a node has proven to this process.
     pub(crate) fn deny_rules(&self) -> Option<Arc<DenyRules>> {
-        self.proven.borrow().as_ref().map(|(_, rules)| Arc::clone(rules))
+        self.proven.borrow().as_ref().map(|state| Arc::clone(&state.deny_rules))
+    }
+
+    /// Signs events in bundles, by the newest proven rights.
+    pub(crate) fn sign(&self, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {
+        let state = self.proven.borrow().clone().ok_or("no node has proven the key's rights yet")?;
+        state.sign_for_bus(&self.signer.keys, events).map_err(|error| error.to_string())
     }
 
     /// Asks the nodes for the rules. Without an answer, the known rules stay.
     pub(crate) async fn read_deny_rules(&self) {
         match first_recent_state(&self.signer, 0).await {
             Ok(state)
-                if self.proven.borrow().as_ref().is_some_and(|(at_ms, _)| *at_ms > state.decided_at_ms) => {}
-            Ok(state) => {
-                drop(self.proven.send_replace(Some((state.decided_at_ms, Arc::new(state.deny_rules)))))
-            }
+                if self
+                    .proven
+                    .borrow()
+                    .as_ref()
+                    .is_some_and(|known| known.decided_at_ms > state.decided_at_ms) => {}
+            Ok(state) => drop(self.proven.send_replace(Some(Arc::new(state)))),
             Err(error) => tracing::debug!(event = "gateway_policies_unread", error),
         }
     }

@@ -1,7 +1,7 @@
 //! The gateway turns unsigned records into events, for detectors that cannot sign.
 //!
 //! ```text
-//!   record ─▶ Mapping (fields) ─▶ Stream (sequence number) ─▶ event, to be signed and sent
+//!   record ─▶ Mapping (fields) ─▶ Stream (sequence number) ─▶ event, to be bundled and sent
 //!                ├─ filtered ─▶ counted, and uses no sequence number
 //!                └─ invalid or denied ─▶ dead letter, which uses no sequence number
 //! ```
@@ -41,7 +41,7 @@ mod watcher;
 
 pub(crate) use batch::Batch;
 
-pub use cybermesh_client::DenyRules;
+pub use cybermesh_client::{DenyRules, UnsignedEvent};
 pub use dead_stream::{DeadEntry, DeadStream};
 pub use kafka_source::{Gateway, GatewayError, GatewaySigner};
 pub use keys::Start;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::time::Duration;
 
-use cybermesh_client::DenyRules;
 use cybermesh_client::submitter::first_recent_state;
+use cybermesh_client::{DenyRules, UnsignedEvent};
 use cybermesh_ingest::kafka::{Connection, TopicSpec, ensure_topics, is_embedded};
 use cybermesh_proto::Kid;
 use cybermesh_service::process::{block_on, runtime, shutdown_signal};
@@ -191,8 +191,8 @@ impl GatewaySigner for &Keys {
         Ok((key.signer.kid(), key.deny_rules().ok_or("no node has proven the policies yet")?))
     }
 
-    fn sign(&mut self, source: &Source, event: Vec<u8>) -> Result<Vec<u8>, String> {
-        key_of(self, source)?.signer.signed(event).map_err(|error| error.to_string())
+    fn sign(&mut self, source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {
+        key_of(self, source)?.sign(events)
     }
 
     fn progress(&mut self, source: &Source, stream: u32) -> Result<StreamProgress, String> {

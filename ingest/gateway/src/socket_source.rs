@@ -20,7 +20,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::Bundle;
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
@@ -54,8 +54,8 @@ pub(super) struct StreamSigner {
 }
 
 impl StreamSigner {
-    /// Signs an event file that has no stream and no sequence number.
-    fn sign(&mut self, json: &[u8]) -> Result<SignedEvent, Failure> {
+    /// Signs an event file that has no stream and no sequence number, as a bundle of one.
+    fn sign(&mut self, json: &[u8]) -> Result<Bundle, Failure> {
         let start_us = now_us();
         let mut fields: Map<String, Value> = serde_json::from_slice(json).map_err(|error| {
             Failure::usage(format!("invalid event JSON: {error}"), "send one JSON object")
@@ -76,8 +76,9 @@ impl StreamSigner {
         }
         // A socket also works without a node. The chain applies the rules in any case.
         let rules = self.key.deny_rules().unwrap_or_default();
-        let signed =
-            Draft::from_value(Value::Object(fields))?.sign_unless_denied(&self.key.signer.keys, &rules)?;
+        let bundle =
+            Draft::sign(vec![Draft::from_value(Value::Object(fields))?], &self.key.signer.keys, &rules)?;
+        let signed = bundle.first();
         let event = signed.event();
         self.counter.advance()?;
         let line = json!({
@@ -94,7 +95,7 @@ impl StreamSigner {
         if let Some(span) = traces::gateway_span(signed.event_bytes(), "socket", start_us) {
             traces::end(span, now_us());
         }
-        Ok(signed)
+        Ok(bundle)
     }
 }
 
@@ -165,13 +166,14 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
         return error(StatusCode::PAYLOAD_TOO_LARGE, Code::WireTooLarge, &what, None);
     };
     match spawn_blocking(move || signer.lock().unwrap_or_else(PoisonError::into_inner).sign(&json)).await {
-        Ok(Ok(signed)) => {
+        Ok(Ok(bundle)) => {
+            let signed = bundle.first();
             let headers = [
                 ("content-type", "application/x-protobuf".to_owned()),
                 ("cybermesh-event-id", signed.id().to_string()),
                 ("cybermesh-seq", signed.event().seq.to_string()),
             ];
-            (headers, signed.received().to_vec()).into_response()
+            (headers, bundle.received().to_vec()).into_response()
         }
         Ok(Err(failure)) if matches!(failure.exit, Exit::Usage | Exit::VerificationFailed) => {
             let code = failure.refusal_code().unwrap_or(Code::ApiArgument);

@@ -54,14 +54,14 @@ impl Stream {
         true
     }
 
-    /// Maps the next record to encoded, unsigned events, and to the reason for its dead letter. Only the returned events
+    /// Maps the next record to unsigned events, and to the reason for its dead letter. Only the returned events
     /// use sequence numbers.
     pub fn next_events(
         &mut self,
         record: &Record,
         mapping: &Mapping,
         rules: &DenyRules,
-    ) -> (Vec<Vec<u8>>, Option<Refusal>) {
+    ) -> (Vec<UnsignedEvent>, Option<Refusal>) {
         let (mut events, mut refused) = (Vec::new(), None);
         let mapped = match mapping.events(record) {
             Ok(mapped) => mapped,
@@ -75,7 +75,7 @@ impl Stream {
             {
                 Ok(event) => {
                     *next_seq = next_seq.saturating_add(1);
-                    events.push(event.bytes);
+                    events.push(event);
                 }
                 Err(refusal) => {
                     mapping.tally().refuse_event();
@@ -87,7 +87,7 @@ impl Stream {
     }
 }
 
-/// The maximum number of records that one transaction reads or writes, and thus the most sequence numbers in use beyond the
+/// The maximum number of records that one transaction reads, and of events that it writes, and thus the most sequence numbers in use beyond the
 /// last checkpoint. The chain's window still advances immediately with four gaps of this size in one chunk
 /// (docs/reference/effects.md, §3).
 pub const TRANSACTION_RECORDS_MAX: u64 = 128;

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_effects::Account;
-use cybermesh_effects::items::signed;
+use cybermesh_effects::items::bundle;
 use cybermesh_gateway::{
-    DenyRules, Gateway, GatewayError, GatewaySigner, Settings, Source, StartAt, StreamProgress,
+    DenyRules, Gateway, GatewayError, GatewaySigner, Settings, Source, StartAt, StreamProgress, UnsignedEvent,
 };
 use cybermesh_ingest::kafka::{Connection, Polled, Reader, Sender, TopicPartition, TopicSpec, ensure_topics};
-use cybermesh_ingest::source::{Record, event_meta, parse_dead_letter};
+use cybermesh_ingest::source::{Record, bundle_meta, parse_dead_letter};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ItemId, Kid};
 use prost::Message as _;
@@ -26,7 +26,7 @@ use rdkafka::producer::Producer as _;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PARTITIONS: u32 = 3;
 
-/// A signer that calls `interrupt` before signature number `interrupt_at`.
+/// A signer that calls `interrupt` before it signs the event number `interrupt_at`.
 struct TestSigner<'a> {
     account: &'a Account,
     signed: u32,
@@ -60,12 +60,16 @@ impl GatewaySigner for TestSigner<'_> {
         Ok((self.account.kid(), Arc::default()))
     }
 
-    fn sign(&mut self, _source: &Source, event: Vec<u8>) -> Result<Vec<u8>, String> {
-        self.signed += 1;
-        if self.signed == self.interrupt_at {
-            (self.interrupt)()?;
+    fn sign(&mut self, _source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {
+        let mut decoded = Vec::new();
+        for event in events {
+            self.signed += 1;
+            if self.signed == self.interrupt_at {
+                (self.interrupt)()?;
+            }
+            decoded.push(Event::decode(event.bytes.as_slice()).unwrap());
         }
-        Ok(signed(self.account, &Event::decode(event.as_slice()).unwrap()).bytes().to_vec())
+        Ok(decoded.chunks(50).map(|events| bundle(self.account, events).bytes().to_vec()).collect())
     }
 
     fn progress(&mut self, _source: &Source, stream: u32) -> Result<StreamProgress, String> {
@@ -198,8 +202,8 @@ impl Fixture {
         let mut events = BTreeMap::<_, BTreeSet<_>>::new();
         let mut copies = 0;
         for record in self.read("ai.anomalies.v1", 2, committed_only) {
-            let meta = event_meta(&record).unwrap();
-            if meta.producer == self.account.kid() {
+            let bundle = bundle_meta(&record).unwrap();
+            for meta in bundle.events.iter().filter(|meta| meta.producer == self.account.kid()) {
                 events.entry((meta.stream, meta.seq)).or_default().insert(meta.id);
                 copies += 1;
             }

@@ -11,7 +11,7 @@ use cybermesh_gateway::{
     TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
 };
 use cybermesh_ingest::source::Record;
-use cybermesh_proto::event::{Demand, SignedEvent};
+use cybermesh_proto::event::{BareEvent, Demand};
 use cybermesh_proto::{Digest, Height, Kid};
 use proptest::prelude::*;
 
@@ -50,7 +50,7 @@ fn deny_rules() -> DenyRules {
     let terms = Terms {
         from: Height::ZERO,
         types: Default::default(),
-        demand: Demand::WholeBundle,
+        demand: Demand::AllKeys,
         standing_bp: 0,
         reach: Default::default(),
         groups: Default::default(),
@@ -115,7 +115,7 @@ impl Model {
                 };
                 let Some(after) = left.checked_sub(1) else { return };
                 left = after;
-                self.sent.entry(stream.checkpoint().next_seq - 1).or_default().insert(event);
+                self.sent.entry(stream.checkpoint().next_seq - 1).or_default().insert(event.bytes);
             }
             next = until;
             self.committed = Some((next as u64, stream.checkpoint().to_string()));
@@ -138,7 +138,7 @@ impl Model {
 
     /// Returns the source records that were sent under each sequence number.
     fn sent_records(&self) -> BTreeMap<u64, BTreeSet<Vec<u8>>> {
-        let payload = |event: &Vec<u8>| SignedEvent::decode_unsigned(event).unwrap().payload.to_vec();
+        let payload = |event: &Vec<u8>| BareEvent::decode(event.clone()).unwrap().event().payload.to_vec();
         self.sent.iter().map(|(seq, events)| (*seq, events.iter().map(payload).collect())).collect()
     }
 }

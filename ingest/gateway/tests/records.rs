@@ -3,7 +3,7 @@
 use cybermesh_client::UnsignedEvent;
 use cybermesh_gateway::{Filter, Mapped, Mapping, Settings};
 use cybermesh_ingest::source::Record;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Digest, Kid, Refusal};
@@ -27,8 +27,10 @@ pub(crate) fn record(value: impl Into<Vec<u8>>) -> Record {
 
 /// Maps a record, and validates its events as a node does.
 pub(crate) fn events(mapping: &Mapping, record: &Record) -> Result<Vec<Event>, Refusal> {
-    let validated =
-        |fields| SignedEvent::decode_unsigned(&UnsignedEvent::new(fields, Kid(Digest::ZERO), 0, 1)?.bytes);
+    let validated = |fields| {
+        BareEvent::decode(UnsignedEvent::new(fields, Kid(Digest::ZERO), 0, 1)?.bytes)
+            .map(|bare| bare.event().clone())
+    };
     mapping.events(record)?.into_iter().map(validated).collect()
 }
 

@@ -123,7 +123,7 @@ fn classify(tp: &TopicPartition, record: Record) -> Option<DeadLetterTally> {
     let entry = DlqEntry::read(tp, record)?;
     let code = *Code::ALL.iter().find(|code| code.name() == entry.code)?;
     let is_truncated = matches!(entry.source, Source::Record { full_length: Some(_), .. });
-    let can_retry = entry.event.is_some() && !is_truncated;
+    let can_retry = !entry.events.is_empty() && !is_truncated;
     let needs_key = can_retry && entry.needs_redrive();
     Some(DeadLetterTally { code: code.number().into(), count: 1, can_retry, needs_key })
 }

@@ -1,11 +1,12 @@
-//! The inbound thread, which submits the events of `ai.*` to the node and feeds their results back to the consumer.
+//! The inbound thread, which submits the bundles of `ai.*` to the node and feeds their results back to the consumer.
 //!
 //! Only certified outcomes count as decided. The positions reach the node with the next report.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use cybermesh_api::{OUTCOMES_MAX, pb};
+use cybermesh_api::OUTCOMES_MAX;
+use cybermesh_api::pb::{self, Finality};
 use cybermesh_executor::chain::SOURCES;
 use cybermesh_proto::{Code, Digest, Epoch, Height, ItemId, Refusal, TimeUs};
 use tokio::sync::mpsc;
@@ -14,13 +15,16 @@ use tonic::Status;
 use super::inbox::{Inbox, Replies};
 use super::link::{BridgeError, Link};
 use super::positions::{Positions, topic_index};
-use crate::kafka::{InboundConsumer, InboundError, Notification, SourceHandler, TopicPartition};
-use crate::source::{EventMeta, Input, Limits, LogAnomaly, Position, TakeoverClock, rank};
+use crate::kafka::{
+    InboundConsumer, InboundError, Notification, SourceHandler, TopicPartition, decided_events,
+    look_up_bundles,
+};
+use crate::source::{BundleMeta, EventMeta, Input, Limits, LogAnomaly, Position, TakeoverClock, rank};
 
-/// A request ends with the event that reaches 1 MiB, which is far below the node's limit.
+/// A request ends with the bundle that reaches 1 MiB, which is far below the node's limit.
 const REQUEST_BYTES: usize = 1024 * 1024;
-/// A request has at most 1,024 events.
-const REQUEST_EVENTS_MAX: usize = 1024;
+/// A request has at most 1,024 bundles.
+const REQUEST_BUNDLES_MAX: usize = 1024;
 /// The interval between updates of the report.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -56,11 +60,11 @@ pub(super) fn run(
     Ok(())
 }
 
-/// An event that waits for admission.
+/// A bundle that waits for admission.
 struct Submitted {
     tp: TopicPartition,
     offset: u64,
-    meta: EventMeta,
+    meta: BundleMeta,
 }
 
 /// The [`SourceHandler`] that connects the consumer to the node.
@@ -68,11 +72,11 @@ struct RemoteNode<'a> {
     link: &'a Link,
     takeover: TakeoverClock,
     started: Instant,
-    /// The events that are not sent yet.
+    /// The bundles that are not sent yet.
     unsent: VecDeque<Vec<u8>>,
-    /// The events without an answer, in the order of their numbers.
+    /// The bundles without an answer, in the order of their numbers.
     submitted: VecDeque<Submitted>,
-    /// The number of the first event in `submitted`.
+    /// The number of the first bundle in `submitted`.
     answered: u64,
     positions: Positions,
 }
@@ -92,33 +96,33 @@ impl<'a> RemoteNode<'a> {
         }
     }
 
-    /// Sends the submitted events. A failed send means that the call has ended, which stops the bridge.
+    /// Sends the submitted bundles. A failed send means that the call has ended, which stops the bridge.
     fn send(&mut self, requests: &mpsc::Sender<pb::AttachRequest>) {
         while !self.unsent.is_empty() {
-            let (mut events, mut bytes) = (Vec::new(), 0_usize);
+            let (mut bundles, mut bytes) = (Vec::new(), 0_usize);
             while bytes < REQUEST_BYTES
-                && events.len() < REQUEST_EVENTS_MAX
-                && let Some(event) = self.unsent.pop_front()
+                && bundles.len() < REQUEST_BUNDLES_MAX
+                && let Some(bundle) = self.unsent.pop_front()
             {
-                bytes = bytes.saturating_add(event.len());
-                events.push(event);
+                bytes = bytes.saturating_add(bundle.len());
+                bundles.push(bundle);
             }
-            self.link.until_stopped(requests.send(pb::AttachRequest { events, report: None }));
+            self.link.until_stopped(requests.send(pb::AttachRequest { bundles, report: None }));
         }
     }
 
-    /// Translates the answers of admission, the dropped events, the certified blocks and the ticks.
+    /// Translates the answers of admission, the dropped bundles, the certified blocks and the ticks.
     fn notifications(&mut self, replies: Replies) -> Result<Vec<Notification>, Status> {
         let mut notifications = self.on_answers(replies.answered, replies.refused, replies.known)?;
         let mut inputs = Vec::new();
-        for pb::DroppedEvent { id, code, note } in replies.dropped {
+        for pb::DroppedBundle { id, code, note } in replies.dropped {
             inputs
                 .extend(Digest::from_slice(&id).map(|id| Input::Dropped(ItemId(id), refusal(code, note, 0))));
         }
         let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         for block in replies.blocks {
             let (ids, _) = block.final_ids.as_chunks();
-            inputs.extend(ids.iter().map(|id| Input::Decided(ItemId(Digest::new(*id)))));
+            inputs.push(Input::Decided(ids.iter().map(|id| ItemId(Digest::new(*id))).collect()));
             let now = self.takeover.on_block(TimeUs::new(block.time_us), block.had_capacity, now_ms);
             inputs.push(Input::Block(now));
         }
@@ -129,8 +133,8 @@ impl<'a> RemoteNode<'a> {
         Ok(notifications)
     }
 
-    /// Handles the answers below the number `answered`. A known or refused event may have been decided earlier, or
-    /// the bridge may have missed its block, so the node is asked for its outcome.
+    /// Handles the answers below the number `answered`. A known or refused bundle may have been decided earlier, or
+    /// the bridge may have missed its block, so the node is asked for its outcomes.
     fn on_answers(
         &mut self,
         answered: u64,
@@ -141,27 +145,26 @@ impl<'a> RemoteNode<'a> {
         let known = BTreeSet::from_iter(known);
         let (mut notifications, mut doubtful) = (Vec::new(), Vec::new());
         while self.answered < answered
-            && let Some(event) = self.submitted.pop_front()
+            && let Some(bundle) = self.submitted.pop_front()
         {
-            notifications.push(Notification::Answered(event.tp.clone()));
+            notifications.push(Notification::Answered(bundle.tp.clone()));
             let answer = refused.remove(&self.answered);
             if answer.is_some() || known.contains(&self.answered) {
-                doubtful.push((event, answer));
+                doubtful.push((bundle, answer));
             }
             self.answered = self.answered.saturating_add(1);
         }
-        let events: Vec<_> = doubtful.iter().map(|(event, _)| &event.meta).collect();
-        let decided = self.are_decided(&events)?;
-        for ((Submitted { tp, offset, meta }, answer), is_decided) in doubtful.into_iter().zip(decided) {
-            if is_decided {
-                notifications.push(Notification::Broadcast(Input::Decided(meta.id)));
-            } else if let Some(pb::Refused { code, note, retry_after_ms, .. }) = answer {
-                notifications.push(Notification::Refused(
-                    tp,
-                    offset,
-                    meta.id,
-                    refusal(code, note, retry_after_ms),
-                ));
+        let bundles: Vec<_> = doubtful.iter().map(|(bundle, _)| &bundle.meta).collect();
+        let found = look_up_bundles(self, &bundles)?;
+        for ((Submitted { tp, offset, meta }, answer), found) in doubtful.into_iter().zip(found) {
+            let decided = decided_events(&meta, &found);
+            if !decided.is_empty() {
+                notifications.push(Notification::Broadcast(Input::Decided(decided.into())));
+            }
+            // The partition ignores the refusal of a record that has just become final.
+            let refused = answer.map(|answer| refusal(answer.code, answer.note, answer.retry_after_ms));
+            if let Some(refused) = left_without_effect(&found).or(refused) {
+                notifications.push(Notification::Refused(tp, offset, meta.id, refused));
             }
         }
         Ok(notifications)
@@ -187,22 +190,24 @@ impl<'a> RemoteNode<'a> {
 }
 
 impl SourceHandler for RemoteNode<'_> {
-    fn submit(&mut self, tp: &TopicPartition, offset: u64, meta: EventMeta, event: Vec<u8>) {
-        self.unsent.push_back(event);
+    fn submit(&mut self, tp: &TopicPartition, offset: u64, meta: BundleMeta, bundle: Vec<u8>) {
+        self.unsent.push_back(bundle);
         self.submitted.push_back(Submitted { tp: tp.clone(), offset, meta });
     }
 
-    fn are_decided(&mut self, events: &[&EventMeta]) -> Result<Vec<bool>, Status> {
-        let mut decided = Vec::with_capacity(events.len());
+    fn look_up(&mut self, events: &[&EventMeta]) -> Result<Vec<Finality>, Status> {
+        let mut found = Vec::with_capacity(events.len());
         for chunk in events.chunks(OUTCOMES_MAX) {
             let request = pb::OutcomesRequest { events: chunk.iter().copied().map(event_name).collect() };
             let reply = self.link.call(self.link.client().outcomes(request))?;
-            if reply.is_final.len() != chunk.len() {
+            if reply.events.len() != chunk.len() {
                 return Err(Status::internal("the node has not answered for each event"));
             }
-            decided.extend(reply.is_final);
+            found.extend(
+                reply.events.iter().map(|number| Finality::try_from(*number).unwrap_or(Finality::Open)),
+            );
         }
-        Ok(decided)
+        Ok(found)
     }
 
     fn rank(&self, partition: u32) -> usize {
@@ -238,6 +243,18 @@ impl SourceHandler for RemoteNode<'_> {
     }
 }
 
+/// Refuses a bundle that has no open event, but an event whose sequence number was used or closed. Such an event has no
+/// record, so only the bundle's dead letter keeps it for a redrive.
+fn left_without_effect(found: &[Finality]) -> Option<Refusal> {
+    let count = found.iter().filter(|found| **found == Finality::SeqUsed).count();
+    if count == 0 || found.contains(&Finality::Open) {
+        return None;
+    }
+    let note =
+        format!("{count} of {} events had no effect, because their seq is used or closed", found.len());
+    Some(Refusal::new(Code::EventSeqUsed, note))
+}
+
 fn event_name(meta: &EventMeta) -> pb::EventName {
     pb::EventName {
         id: meta.id.0.as_bytes().to_vec(),
@@ -252,4 +269,19 @@ fn event_name(meta: &EventMeta) -> pb::EventName {
 fn refusal(code: u32, note: String, retry_after_ms: u64) -> Refusal {
     let code = u16::try_from(code).ok().and_then(Code::from_number).unwrap_or(Code::NodeNotReady);
     Refusal { retry_after_ms: (retry_after_ms > 0).then_some(retry_after_ms), ..Refusal::new(code, note) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Finality::{Decided, Open, SeqUsed};
+    use super::*;
+
+    #[test]
+    fn closed_number_refuses_its_bundle_once_no_event_is_open() {
+        let refused = left_without_effect(&[SeqUsed, SeqUsed, Decided]).unwrap();
+        assert_eq!(refused.code, Code::EventSeqUsed);
+        assert!(refused.note.starts_with("2 of 3 events"), "{refused}");
+        assert!(left_without_effect(&[SeqUsed, Open]).is_none());
+        assert!(left_without_effect(&[Decided, Decided]).is_none());
+    }
 }

@@ -1,7 +1,7 @@
 //! The node's replies that the inbound thread has not read yet, merged into one.
 //!
-//! **Limits**: the inbox keeps every answer of admission, because the partitions limit the events that wait for one.
-//! A blocked thread misses the oldest blocks and drops. Its partitions then submit those events again.
+//! **Limits**: the inbox keeps every answer of admission, because the partitions limit the bundles that wait for one.
+//! A blocked thread misses the oldest blocks and drops. Its partitions then submit those bundles again.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -12,7 +12,7 @@ use cybermesh_api::pb;
 const BLOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Each block counts 256 bytes beyond its IDs, so that empty blocks are limited, too.
 const BLOCK_OVERHEAD: usize = 256;
-/// The inbox keeps 16,384 dropped events, four times as many as the node buffers.
+/// The inbox keeps 16,384 dropped bundles, four times as many as the node buffers.
 const DROPPED_MAX: usize = 16 * 1024;
 
 /// The content of several replies. [`pb::AttachReply`] describes the fields.
@@ -21,7 +21,7 @@ pub(super) struct Replies {
     pub(super) answered: u64,
     pub(super) refused: Vec<pb::Refused>,
     pub(super) known: Vec<u64>,
-    pub(super) dropped: VecDeque<pb::DroppedEvent>,
+    pub(super) dropped: VecDeque<pb::DroppedBundle>,
     pub(super) blocks: VecDeque<pb::CertifiedBlock>,
     pub(super) idle: bool,
     block_bytes: usize,

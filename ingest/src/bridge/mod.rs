@@ -138,7 +138,7 @@ async fn send_reports(link: &Link, requests: &mpsc::Sender<pb::AttachRequest>) -
     loop {
         ticks.tick().await;
         if let Ok(slot) = requests.reserve().await {
-            slot.send(pb::AttachRequest { events: Vec::new(), report: Some(link.take_report()) });
+            slot.send(pb::AttachRequest { bundles: Vec::new(), report: Some(link.take_report()) });
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Reads the `ai.*` topics and drives one [`PartitionState`] for each partition.
 //!
-//! The consumer executes the effects: it submits events through a [`SourceHandler`], writes dead letters and
+//! The consumer executes the effects: it submits bundles through a [`SourceHandler`], writes dead letters and
 //! pauses partitions. After a restart, reading resumes at the handler's positions. Expired
 //! records and replaced logs are reported, and reading continues.
 
@@ -11,12 +11,14 @@ use cybermesh_proto::Digest;
 
 use super::acls::log_missing_acl;
 use super::anchors::Anchors;
-use super::handler::{InboundError, InboundStats, Notification, SourceHandler};
+use super::handler::{
+    InboundError, InboundStats, Notification, SourceHandler, decided_events, look_up_bundles,
+};
 use super::reader::{Polled, Reader};
 use super::{Connection, KafkaError, Sender, TopicPartition};
 use crate::source::{
-    Effect, Input, Limits, LogAnomaly, PartitionState, Position, Record, dead_letter, dead_letter_ref,
-    event_meta, parse_dead_letter, resume_point, signed_event,
+    Effect, Input, Limits, LogAnomaly, PartitionState, Position, Record, bundle_bytes, bundle_meta,
+    dead_letter, dead_letter_ref, parse_dead_letter, resume_point,
 };
 
 /// The maximum number of records read in one poll, so that the node's notifications are handled regularly.
@@ -192,10 +194,13 @@ impl InboundConsumer {
         let mut batch = Vec::new();
         // The client delivers no record twice, so the batch counts also if a later request has failed.
         let collected = self.collect(&mut batch, handler);
-        let metas: Vec<_> = batch.iter().map(|(_, record)| event_meta(record)).collect();
-        let mut answers = handler.are_decided(&metas.iter().flatten().collect::<Vec<_>>())?.into_iter();
+        let metas: Vec<_> = batch.iter().map(|(_, record)| bundle_meta(record)).collect();
+        let mut answers = look_up_bundles(handler, &metas.iter().flatten().collect::<Vec<_>>())?.into_iter();
         for ((tp, record), meta) in batch.into_iter().zip(metas) {
-            let decided = meta.is_ok() && answers.next() == Some(true);
+            let decided = match &meta {
+                Ok(meta) => decided_events(meta, &answers.next().unwrap_or_default()),
+                Err(_) => Vec::new(),
+            };
             let rank = handler.rank(tp.partition);
             self.step(&tp, Input::Read { record, meta, decided, rank }, handler);
         }
@@ -335,9 +340,12 @@ impl InboundConsumer {
             }
             return Ok(());
         }
-        let resume = resume_point(source.newest().as_ref(), low, high);
-        if source.newest().is_none() {
+        let mut resume = resume_point(source.newest().as_ref(), low, high);
+        if source.newest().is_none() && handler.position(tp).is_none() {
             handler.on_oldest(tp, low);
+        } else if source.newest().is_none() && source.next < low {
+            // The record of the position had expired before reading began.
+            resume.anomaly = Some(LogAnomaly::Expired { from: source.next, to: low });
         }
         if resume.anomaly == Some(LogAnomaly::Replaced) {
             handler.on_anomaly(tp, LogAnomaly::Replaced);
@@ -432,10 +440,10 @@ impl InboundConsumer {
         let mut refused = Ok(());
         for effect in source.state.step(input) {
             let done = match effect {
-                Effect::Submit(record) => {
+                Effect::Submit(record, meta) => {
                     // Decoding succeeded when the record was read, so it succeeds again.
-                    if let (Ok(meta), Ok(event)) = (event_meta(&record), signed_event(&record)) {
-                        handler.submit(tp, record.offset, meta, event.into_owned());
+                    if let Ok(bundle) = bundle_bytes(&record) {
+                        handler.submit(tp, record.offset, meta, bundle.into_owned());
                     }
                     Ok(())
                 }

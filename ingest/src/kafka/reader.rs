@@ -178,7 +178,7 @@ fn offsets_in(list: &TopicPartitionList) -> BTreeMap<TopicPartition, u64> {
 }
 
 /// Rounds down to whole milliseconds, because the client would busy-wait for the remainder.
-pub fn truncate_to_ms(wait: Duration) -> Duration {
+fn truncate_to_ms(wait: Duration) -> Duration {
     wait.saturating_sub(Duration::from_nanos((wait.subsec_nanos() % 1_000_000).into()))
 }
 

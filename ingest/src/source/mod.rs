@@ -1,10 +1,10 @@
 //! The pure logic of the inbound path.
 //!
-//! Every node reads every partition of the *source* topics, `ai.*`. One node submits a partition's events
-//! immediately, and the others take over if the events remain undecided.
+//! Every node reads every partition of the *source* topics, `ai.*`. A record contains one bundle. One node submits a
+//! partition's bundles immediately, and the others take over if events remain undecided.
 //!
 //! ```text
-//!   Record ─▶ event_meta ─▶ PartitionState ─▶ submit ─▶ decided ─────────▶ Position advances
+//!   Record ─▶ bundle_meta ─▶ PartitionState ─▶ submit ─▶ decided ────────▶ Position advances
 //!                                 └─ invalid or refused ─▶ dead letter ──────┘
 //! ```
 
@@ -21,5 +21,5 @@ pub use dead_letter::{
 pub use messages::{Effect, Input, Limits};
 pub use partition::PartitionState;
 pub use position::{LogAnomaly, Position, ResumePoint, resume_point};
-pub use record::{EventMeta, Record, event_meta, signed_event};
+pub use record::{BundleMeta, EventMeta, Record, bundle_bytes, bundle_meta, decode_bundle};
 pub use takeover::{TakeoverClock, rank};

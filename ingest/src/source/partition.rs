@@ -1,7 +1,7 @@
 //! The state machine for one source partition on one node.
 //!
 //! **Guarantee**: the position passes a record only when that record and all earlier ones are *final*. A
-//! record is final if its event is decided in a certified block, or if this node has rejected it and its dead
+//! record is final if all events of its bundle are decided in certified blocks, or if this node has rejected it and its dead
 //! letter is stored. Only the position survives a crash; later records are read again.
 //!
 //! ```text
@@ -16,7 +16,7 @@
 //! have been decided.
 //!
 //! **Limits**: the partition pauses at 80 % of its [`Limits`] and resumes at 50 %. The gap keeps pauses rare,
-//! because each pause discards the client's prefetched records. Events wait for a quota only below 25 %, so a producer
+//! because each pause discards the client's prefetched records. Bundles wait for a quota only below 25 %, so a producer
 //! that exceeds its quota never pauses the partition.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Count, Digest, ItemId, Kid, Refusal};
 
 use super::messages::{Effect, Input, Limits, Retry, retry_policy};
-use super::{EventMeta, Position, Record};
+use super::{BundleMeta, Position, Record};
 
 /// The maximum number of dead letters remembered for unread records. Beyond the limit, this node writes its
 /// own dead letters.
@@ -34,8 +34,8 @@ const EARLY_DEAD_LETTERS_MAX: usize = 1024;
 /// The maximum number of events that may wait for a key or for their stream's window. Any client with write
 /// access can fabricate such events, so beyond the limit the first refusal is permanent.
 const RETRY_LATER_MAX: usize = 1024;
-/// The maximum number of records read beyond the oldest non-final record. A restart rereads them, and the
-/// log's retention is limited.
+/// The maximum number of events read beyond the oldest non-final record. A restart rereads them, and they must not
+/// move a stream's window past that record.
 const READ_AHEAD_MAX: u64 = 128 * 1024;
 
 /// The state of a partition.
@@ -50,12 +50,13 @@ pub struct PartitionState {
     throttled: BTreeSet<Kid>,
     /// The offsets that wait for the next block.
     deferred: Vec<u64>,
-    /// The number of submitted events that admission has not answered yet.
+    /// The number of submitted bundles that admission has not answered yet.
     in_flight: usize,
     /// Offsets that are due but exceed [`Limits::in_flight`].
     queued: BTreeSet<u64>,
-    /// The offsets that wait for a key or a stream's window. Stale entries are removed when the set is full.
-    retry_later: BTreeSet<u64>,
+    /// The offsets that wait for a key or a stream's window, each with its number of events. Stale entries are removed
+    /// at the limit.
+    retry_later: BTreeMap<u64, usize>,
     /// The record hashes from dead letters for offsets that have not been read yet.
     early_dead_letters: BTreeMap<u64, Digest>,
     paused: bool,
@@ -72,12 +73,10 @@ impl PartitionState {
     #[must_use]
     pub fn step(&mut self, input: Input) -> Vec<Effect> {
         match input {
-            Input::Read { record, meta, decided, rank } => self.on_record(record, meta, decided, rank),
-            // Answers can also arrive for events submitted before this partition was reset.
+            Input::Read { record, meta, decided, rank } => self.on_record(record, meta, &decided, rank),
+            // Answers can also arrive for bundles submitted before this partition was reset.
             Input::Answered => self.in_flight = self.in_flight.saturating_sub(1),
-            Input::Decided(id) => {
-                self.window.find(&id).into_iter().for_each(|offset| self.window.finish(offset))
-            }
+            Input::Decided(ids) => self.window.decide(&ids),
             Input::Refused(offset, id, refusal) => {
                 if self.window.find(&id).contains(&offset) {
                     self.on_refused(offset, &refusal);
@@ -121,7 +120,13 @@ impl PartitionState {
         self.paused
     }
 
-    fn on_record(&mut self, record: Record, meta: Result<EventMeta, Refusal>, decided: bool, rank: usize) {
+    fn on_record(
+        &mut self,
+        record: Record,
+        meta: Result<BundleMeta, Refusal>,
+        decided: &[ItemId],
+        rank: usize,
+    ) {
         let offset = record.offset;
         if self.window.newest.is_some_and(|newest| offset <= newest.offset.get()) {
             return;
@@ -138,9 +143,7 @@ impl PartitionState {
         if rank == 0 || !planted(Fault::NoTakeover) {
             self.window.schedule(offset, Some(due));
         }
-        if decided {
-            self.window.finish(offset);
-        }
+        self.window.decide(decided);
         if let Some(hash) = dead_letter {
             self.on_dead_letter(offset, hash);
         }
@@ -171,7 +174,7 @@ impl PartitionState {
             return;
         }
         let retry = retry_policy(refusal.code);
-        // A refusal by a busy node says nothing about the event, so only other refusals start the retry
+        // A refusal by a busy node says nothing about the bundle, so only other refusals start the retry
         // period.
         let no_slot = retry == Retry::AfterStateChange && !self.reserve_retry_slot(offset);
         let is_crowded = self.is_crowded();
@@ -193,7 +196,7 @@ impl PartitionState {
         }
         entry.stage = Stage::Waiting;
         self.queued.remove(&offset);
-        let producer = entry.meta.as_ref().map(|meta| meta.producer);
+        let producer = entry.producer();
         let due = match retry {
             Retry::NodeBusy => {
                 self.mempool_full = true;
@@ -215,15 +218,22 @@ impl PartitionState {
 
     /// Returns whether the record may wait for a state change. A record that already has a slot keeps it.
     fn reserve_retry_slot(&mut self, offset: u64) -> bool {
-        if self.retry_later.len() >= RETRY_LATER_MAX && !self.retry_later.contains(&offset) {
+        if self.retry_later.contains_key(&offset) {
+            return true;
+        }
+        let events = self.window.get_mut(offset).map_or(1, |entry| entry.events());
+        let has_room = |waiting: &BTreeMap<u64, usize>| {
+            waiting.values().sum::<usize>().saturating_add(events) <= RETRY_LATER_MAX
+        };
+        if !has_room(&self.retry_later) {
             let waits = |entry: &mut Entry| !matches!(entry.stage, Stage::Rejected(_));
-            self.retry_later.retain(|offset| self.window.get_mut(*offset).is_some_and(waits));
+            self.retry_later.retain(|offset, _| self.window.get_mut(*offset).is_some_and(waits));
         }
-        let has_slot = self.retry_later.len() < RETRY_LATER_MAX;
+        let has_slot = has_room(&self.retry_later);
         if has_slot {
-            self.retry_later.insert(offset);
+            self.retry_later.insert(offset, events);
         }
-        has_slot || self.retry_later.contains(&offset)
+        has_slot
     }
 
     /// Takes the next offset to process. Queued offsets come first, because they were due earlier.
@@ -241,7 +251,7 @@ impl PartitionState {
                 effects.push(Effect::DeadLetter(entry.record.clone(), refusal.clone()));
                 continue;
             }
-            let throttled = entry.meta.as_ref().is_some_and(|meta| self.throttled.contains(&meta.producer));
+            let throttled = entry.producer().is_some_and(|producer| self.throttled.contains(&producer));
             if self.mempool_full || throttled {
                 self.deferred.push(offset);
                 continue;
@@ -252,8 +262,8 @@ impl PartitionState {
             }
             self.in_flight = self.in_flight.saturating_add(1);
             entry.stage = Stage::Submitted;
-            effects.push(Effect::Submit(entry.record.clone()));
-            // The timer resubmits the event in case a notification about it is lost.
+            effects.extend(entry.meta.clone().map(|meta| Effect::Submit(entry.record.clone(), meta)));
+            // The timer resubmits the bundle in case a notification about it is lost.
             self.window.schedule(offset, Some(self.now.saturating_add(self.limits.retry_ms)));
             if planted(Fault::PositionBeforeFinality) {
                 self.window.finish(offset);
@@ -262,9 +272,9 @@ impl PartitionState {
         effects
     }
 
-    /// Returns whether the window uses more than this share of its records or bytes.
+    /// Returns whether the window uses more than this share of its events or bytes.
     fn is_above(&self, percent: usize) -> bool {
-        self.window.entries.len().saturating_mul(100) > self.limits.records.saturating_mul(percent)
+        self.window.events.saturating_mul(100) > self.limits.events.saturating_mul(percent)
             || self.window.bytes.saturating_mul(100) > self.limits.bytes.saturating_mul(percent)
     }
 
@@ -290,7 +300,7 @@ impl PartitionState {
 enum Stage {
     /// The record waits for this node's turn, or for a retry.
     Waiting,
-    /// The event is in admission or in the mempool.
+    /// The bundle is in admission or in the mempool.
     Submitted,
     /// This node has refused the record permanently, and waits until a dead letter is stored.
     Rejected(Refusal),
@@ -300,7 +310,11 @@ enum Stage {
 struct Entry {
     record: Record,
     hash: Digest,
-    meta: Option<EventMeta>,
+    meta: Option<BundleMeta>,
+    /// The number of events that are not known to be decided.
+    undecided: usize,
+    /// The number of events that were read up to the end of this record.
+    read_until: u64,
     stage: Stage,
     /// Whether a committed dead letter with this record's hash exists.
     has_dead_letter: bool,
@@ -312,6 +326,17 @@ struct Entry {
     final_after: Option<Position>,
 }
 
+impl Entry {
+    /// Returns the number of events that the limits charge.
+    fn events(&self) -> usize {
+        self.meta.as_ref().map_or(1, |meta| meta.events.len())
+    }
+
+    fn producer(&self) -> Option<Kid> {
+        Some(self.meta.as_ref()?.events.first()?.producer)
+    }
+}
+
 /// The records of a partition that are not final, each with a timer.
 ///
 /// From each run of final records the window keeps only the last position. A record that waits for a long
@@ -319,25 +344,40 @@ struct Entry {
 #[derive(Clone, Debug, Default)]
 struct Window {
     entries: BTreeMap<u64, Entry>,
-    ids: BTreeSet<(ItemId, u64)>,
+    /// The bundles, each with its offset.
+    bundles: BTreeSet<(ItemId, u64)>,
+    /// The events that are not known to be decided, each with the offset of a bundle that contains it.
+    undecided: BTreeSet<(ItemId, u64)>,
     timers: BTreeSet<(u64, u64)>,
     newest: Option<Position>,
+    /// The events and the bytes of the entries.
+    events: usize,
     bytes: usize,
+    /// The number of all events read, final or not.
+    read: u64,
     /// The new position, until the end of the step.
     reached: Option<Position>,
 }
 
 impl Window {
-    fn push(&mut self, record: Record, meta: Option<EventMeta>, stage: Stage) {
+    fn push(&mut self, record: Record, meta: Option<BundleMeta>, stage: Stage) {
         let offset = record.offset;
         let hash = record.hash();
         self.newest = Some(Position { offset: Count::new(offset), hash });
         self.bytes = self.bytes.saturating_add(record.memory_size());
-        self.ids.extend(meta.as_ref().map(|meta| (meta.id, offset)));
+        let events = meta.as_ref().map_or(1, |meta| meta.events.len());
+        self.events = self.events.saturating_add(events);
+        self.read = self.read.saturating_add(events as u64);
+        if let Some(meta) = &meta {
+            self.bundles.insert((meta.id, offset));
+            self.undecided.extend(meta.events.iter().map(|event| (event.id, offset)));
+        }
         let entry = Entry {
             record,
             hash,
             meta,
+            undecided: events,
+            read_until: self.read,
             stage,
             has_dead_letter: false,
             first_refused: None,
@@ -347,20 +387,34 @@ impl Window {
         self.entries.insert(offset, entry);
     }
 
-    /// Returns the distance from the oldest non-final record to the newest record.
+    /// Returns the number of events behind the oldest non-final record.
     fn read_ahead(&self) -> u64 {
-        let first = self.entries.first_key_value().map(|(offset, _)| *offset);
-        let newest = self.newest.map(|newest| newest.offset.get());
-        newest.zip(first).map_or(0, |(newest, first)| newest.saturating_sub(first))
+        self.entries.first_key_value().map_or(0, |(_, first)| self.read.saturating_sub(first.read_until))
     }
 
     fn get_mut(&mut self, offset: u64) -> Option<&mut Entry> {
         self.entries.get_mut(&offset)
     }
 
-    /// Returns the offsets of the records that contain this event.
+    /// Returns the offsets of the records that contain this bundle.
     fn find(&self, id: &ItemId) -> Vec<u64> {
-        self.ids.range((*id, 0)..=(*id, u64::MAX)).map(|(_, offset)| *offset).collect()
+        self.bundles.range((*id, 0)..=(*id, u64::MAX)).map(|(_, offset)| *offset).collect()
+    }
+
+    /// Notes decided events, and finishes each record that has no other undecided event.
+    fn decide(&mut self, events: &[ItemId]) {
+        for id in events {
+            while let Some(&(_, offset)) =
+                self.undecided.range((*id, 0)..).next().filter(|(next, _)| next == id)
+            {
+                self.undecided.remove(&(*id, offset));
+                let Some(entry) = self.entries.get_mut(&offset) else { continue };
+                entry.undecided = entry.undecided.saturating_sub(1);
+                if entry.undecided == 0 {
+                    self.finish(offset);
+                }
+            }
+        }
     }
 
     /// Replaces or clears a record's timer. Does nothing for a final record.
@@ -384,8 +438,12 @@ impl Window {
         self.schedule(offset, None);
         let Some(entry) = self.entries.remove(&offset) else { return };
         self.bytes = self.bytes.saturating_sub(entry.record.memory_size());
-        if let Some(meta) = entry.meta {
-            self.ids.remove(&(meta.id, offset));
+        self.events = self.events.saturating_sub(entry.events());
+        if let Some(meta) = &entry.meta {
+            self.bundles.remove(&(meta.id, offset));
+            for event in meta.events.iter().filter(|_| entry.undecided > 0) {
+                self.undecided.remove(&(event.id, offset));
+            }
         }
         let newest = entry.final_after.unwrap_or(Position { offset: Count::new(offset), hash: entry.hash });
         match self.entries.range_mut(..offset).next_back() {

@@ -1,22 +1,23 @@
-//! A Kafka record, its hash, and the extraction of its signed event.
+//! A Kafka record, its hash, and the extraction of its bundle.
 //!
-//! | format | location of the signed event |
+//! | format | location of the bundle |
 //! |---|---|
 //! | plain | the value |
 //! | schema registry framing: `0`, schema ID, optional message index | after the frame header |
 //! | CloudEvents, binary | the value, or the OCSF object in the value |
 //! | CloudEvents, structured | `data_base64`, or the OCSF object in `data` |
-//! | OCSF object | `unmapped.cybermesh_signed_event`, in base64 |
+//! | OCSF object | `unmapped.cybermesh_bundle`, in base64 |
 //!
 //! The envelope is unsigned, so nodes ignore its other fields. This module verifies no signatures, and
 //! refuses values above 512 KiB.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_proto::domain::Domain;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::Bundle;
 use cybermesh_proto::hash::{sha256, tagged};
 use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
 use serde::Deserialize;
@@ -73,6 +74,9 @@ impl Record {
     /// Returns a hash of the content. The same hash can be computed from the record's dead letter.
     #[must_use]
     pub fn hash(&self) -> Digest {
+        if self.memory_size() <= UNTRUNCATED_MAX {
+            return self.hash_truncated(None);
+        }
         let (truncated, original) = self.truncated();
         truncated.hash_truncated(original)
     }
@@ -102,7 +106,7 @@ impl Record {
     }
 }
 
-/// The largest accepted value. The limit covers the largest event in base64, plus its envelope.
+/// The largest accepted value. The limit covers the largest bundle in base64, plus its envelope.
 const VALUE_MAX: usize = 512 * 1024;
 /// The longest accepted message index, which is the schema registry's path to a nested protobuf message.
 const INDEX_MAX: u64 = 16;
@@ -122,17 +126,34 @@ pub struct EventMeta {
     pub created_at_ms: u64,
 }
 
-/// Decodes the metadata of a record's event. A refusal depends only on the record, so all nodes agree on it.
-pub fn event_meta(record: &Record) -> Result<EventMeta, Refusal> {
-    let signed = SignedEvent::decode(&signed_event(record)?)?;
-    let event = signed.event();
-    let created_at_ms = event.created_at_ms;
-    let producer = signed.producer();
-    Ok(EventMeta { id: signed.id(), producer, stream: event.stream, seq: event.seq, created_at_ms })
+/// The identifying fields of a bundle, read before its signature is verified.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BundleMeta {
+    /// The bundle's ID, which refusals name. Other bundles may contain some of the same events.
+    pub id: ItemId,
+    /// The events, in order.
+    pub events: Arc<[EventMeta]>,
 }
 
-/// Extracts the encoded signed event from a record.
-pub fn signed_event(record: &Record) -> Result<Cow<'_, [u8]>, Refusal> {
+/// Decodes the metadata of a record's bundle. A refusal depends only on the record, so all nodes agree on it.
+pub fn bundle_meta(record: &Record) -> Result<BundleMeta, Refusal> {
+    let bundle = decode_bundle(record)?;
+    let producer = bundle.seal().producer();
+    let events = bundle.events().iter().map(|signed| {
+        let event = signed.event();
+        let created_at_ms = event.created_at_ms;
+        EventMeta { id: signed.id(), producer, stream: event.stream, seq: event.seq, created_at_ms }
+    });
+    Ok(BundleMeta { id: bundle.id(), events: events.collect() })
+}
+
+/// Decodes the bundle of a record.
+pub fn decode_bundle(record: &Record) -> Result<Bundle, Refusal> {
+    Bundle::decode(bundle_bytes(record)?.into_owned())
+}
+
+/// Extracts the encoded bundle from a record.
+pub fn bundle_bytes(record: &Record) -> Result<Cow<'_, [u8]>, Refusal> {
     let value = record.value.as_deref().unwrap_or_default();
     if value.len() > VALUE_MAX {
         return Err(Refusal::new(
@@ -147,7 +168,7 @@ pub fn signed_event(record: &Record) -> Result<Cow<'_, [u8]>, Refusal> {
     };
     match inner.trim_ascii_start() {
         json @ [b'{', ..] => match from_json(json) {
-            // The protobuf tag and length at the start of an event can look like a newline and a brace.
+            // The protobuf tag and length at the start of a bundle can look like a newline and a brace.
             Err(refusal) if refusal.code == Code::EventMalformed && inner.starts_with(b"\n") => {
                 Ok(Cow::Borrowed(inner))
             }
@@ -159,7 +180,7 @@ pub fn signed_event(record: &Record) -> Result<Cow<'_, [u8]>, Refusal> {
 
 /// Skips the message index: a count followed by that many zigzag varints. JSON values have no index.
 fn after_index(message: &[u8]) -> &[u8] {
-    // Some serializers write no index. The tag of a signed event's first field would be misread as a count of
+    // Some serializers write no index. The tag of a bundle's first field would be misread as a count of
     // five.
     if message.first() == Some(&0x0a) {
         return message;
@@ -203,7 +224,7 @@ struct Ocsf {
 
 #[derive(Deserialize)]
 struct Unmapped {
-    cybermesh_signed_event: Option<String>,
+    cybermesh_bundle: Option<String>,
 }
 
 fn from_json(json: &[u8]) -> Result<Vec<u8>, Refusal> {
@@ -212,8 +233,8 @@ fn from_json(json: &[u8]) -> Result<Vec<u8>, Refusal> {
         _ => Refusal::new(Code::EventMalformed, "invalid JSON"),
     })?;
     let unmapped = envelope.unmapped.or_else(|| envelope.data.and_then(|data| data.unmapped));
-    let text = envelope.data_base64.or_else(|| unmapped.and_then(|one| one.cybermesh_signed_event));
-    let text = text.ok_or_else(|| unsigned("the JSON object contains no signed event"))?;
+    let text = envelope.data_base64.or_else(|| unmapped.and_then(|one| one.cybermesh_bundle));
+    let text = text.ok_or_else(|| unsigned("the JSON object contains no bundle"))?;
     STANDARD.decode(text).map_err(|_| Refusal::new(Code::EventMalformed, "invalid base64"))
 }
 

@@ -6,7 +6,7 @@ use cybermesh_effects::items::{event, governance, signed};
 use cybermesh_effects::system_items::{parameters, validators};
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
-use cybermesh_executor::outbound::{heads, leaf_of_item, name};
+use cybermesh_executor::outbound::heads;
 use cybermesh_fixtures::fake::validator;
 use cybermesh_ingest::relay::{HeightRecords, OutboundRecord, OutboxReader, Standing, StoreReadError};
 use cybermesh_proto::commits::CommitsRecord;
@@ -136,11 +136,10 @@ impl Chain {
         let leaf = |(index, row): (usize, &cybermesh_executor::applied::OutboundRow)| {
             let leaf = match &row.body {
                 OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).unwrap(),
-                OutboundBody::Item { index } => {
-                    let item = &items[*index as usize];
+                OutboundBody::Item { index, .. } => {
+                    let event = items[*index as usize].event().unwrap();
                     let decided = &applied.items[*index as usize];
-                    let (key, value) = leaf_of_item(row.topic, item, decided.outcome, self.now_ms).unwrap();
-                    Leaf { topic: name(row.topic).into(), partition: row.partition, seq: row.seq, key, value }
+                    row.leaf(&event, decided.outcome, self.now_ms).unwrap()
                 }
             };
             let path = tree.path(index).unwrap().iter().map(|step| step.as_bytes().to_vec()).collect();

@@ -1,10 +1,11 @@
-//! A fake node that decides every event immediately, and refuses events that contain the word "forged".
+//! A fake node that decides every event immediately, and refuses bundles that contain the word "forged".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use cybermesh_api::pb::Finality;
 use cybermesh_ingest::kafka::{InboundConsumer, Notification, SourceHandler, TopicPartition};
-use cybermesh_ingest::source::{EventMeta, Input, LogAnomaly, Position};
+use cybermesh_ingest::source::{BundleMeta, EventMeta, Input, LogAnomaly, Position};
 use cybermesh_proto::{Code, ItemId, Refusal};
 use tonic::Status;
 
@@ -16,6 +17,7 @@ pub struct InstantNode {
     pub submitted: Vec<ItemId>,
     /// The events that were decided before the consumer reads them.
     pub decided: BTreeSet<ItemId>,
+    pub looked_up: usize,
     notifications: Vec<Notification>,
     pub positions: BTreeMap<TopicPartition, Position>,
     pub oldest: BTreeMap<TopicPartition, u64>,
@@ -23,20 +25,30 @@ pub struct InstantNode {
 }
 
 impl SourceHandler for InstantNode {
-    fn submit(&mut self, tp: &TopicPartition, offset: u64, EventMeta { id, .. }: EventMeta, event: Vec<u8>) {
+    fn submit(
+        &mut self,
+        tp: &TopicPartition,
+        offset: u64,
+        BundleMeta { id, events }: BundleMeta,
+        bundle: Vec<u8>,
+    ) {
         self.submitted.push(id);
-        let forged = event.windows(6).any(|some| some == b"forged");
+        let forged = bundle.windows(6).any(|some| some == b"forged");
         let refusal = Refusal::new(Code::AuthnDenySignature, "forged");
         self.notifications.push(Notification::Answered(tp.clone()));
         self.notifications.push(if forged {
             Notification::Refused(tp.clone(), offset, id, refusal)
         } else {
-            Notification::Broadcast(Input::Decided(id))
+            Notification::Broadcast(Input::Decided(events.iter().map(|event| event.id).collect()))
         });
     }
 
-    fn are_decided(&mut self, events: &[&EventMeta]) -> Result<Vec<bool>, Status> {
-        Ok(events.iter().map(|meta| self.decided.contains(&meta.id)).collect())
+    fn look_up(&mut self, events: &[&EventMeta]) -> Result<Vec<Finality>, Status> {
+        self.looked_up += events.len();
+        let finality = |event: &&EventMeta| {
+            if self.decided.contains(&event.id) { Finality::Decided } else { Finality::Open }
+        };
+        Ok(events.iter().map(finality).collect())
     }
 
     fn position(&self, tp: &TopicPartition) -> Option<Position> {

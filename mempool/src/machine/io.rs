@@ -4,6 +4,7 @@
 //! answers them before it gives the machine any other input. All other answers may come at any later time.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Block, Committee, Evidence, IndexSet};
 use cybermesh_proto::network::Peer;
@@ -36,7 +37,7 @@ pub struct Start {
     pub applied: Vec<BlockSummary>,
     /// The headers of the stored batches that none of these blocks has ordered.
     pub unordered: Vec<BatchHeader>,
-    /// The items of this node's unordered batches that got a final outcome through another batch.
+    /// The items of this node's unordered batches whose transactions all got a final outcome through other batches.
     pub final_items: Vec<ItemId>,
 }
 
@@ -83,6 +84,8 @@ pub enum Input {
     /// These validators have no live link to this node, so their pushes do not arrive.
     Unlinked(IndexSet),
 
+    /// Consensus now expects this time between two blocks with payload. The machine packs one batch in that time.
+    Pace(Duration),
     /// Consensus needs the batches of a block, which this peer has delivered.
     Fetch(Arc<Block>, Option<Peer>),
     /// Consensus has abandoned these blocks.

@@ -29,7 +29,7 @@ use crate::checked::{CheckedBatch, CheckedItem, Lane};
 use crate::disk::DiskSpace;
 use crate::own::later;
 use crate::pool::{ItemOutcome, Pool, PoolLoad};
-use crate::quota::UnorderedBatches;
+use crate::quota::{UnorderedBatches, micros};
 pub use io::{BatchData, BlockSummary, Effect, Input, Source, Start};
 use pipeline::{Pending, Pushes};
 
@@ -197,6 +197,7 @@ impl BatchMachine {
             Input::Received { batch, stored } => self.on_received(batch, stored),
             Input::Requested(id, peer) => self.pushes.defer_request(self.now, id, peer),
             Input::Unlinked(validators) => self.on_unlinked(validators),
+            Input::Pace(pace) => self.pool.pace_us = micros(pace),
             Input::Fetch(block, peer) => {
                 self.pool.last_block = self.now;
                 self.validate_block(block, peer);

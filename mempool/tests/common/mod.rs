@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use cybermesh_effects::items::{event, signed, with_payload};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, genesis};
-use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
+use cybermesh_fixtures::fake::{AcceptAll, key_list, validators};
 use cybermesh_mempool::{
     Admission, BatchDraft, BlockParams, CheckError, CheckedBatch, CheckedItem, Checker, ItemOutcome,
     KnownKey, PastCommittee, Pool, PoolSettings, Registry, Rules, Unreadable,
 };
 use cybermesh_proto::consensus::{Batch, BatchRef, Committee, EpochRoot, Item, Signed};
+use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::{AdministratorSet, Limits, TrustedGenesis};
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::{List, Received, Verified};
 use cybermesh_proto::{BatchSeq, BlockId, Code, Digest, Epoch, Height, ItemId, Kid, TimeUs, ValidatorIndex};
 
@@ -55,13 +57,13 @@ impl TestRegistry {
             tenant: key.tenant.as_str().into(),
             types: key.types.clone(),
             demand: key.demand,
-            bundle: Arc::new(key.bundle.clone()),
+            key_list: Arc::new(key.key_list.clone()),
         };
         self.enter(known);
     }
 
     pub fn enter(&mut self, key: KnownKey) {
-        let (terms, _) = self.keys.entry(key.bundle.kid()).or_default();
+        let (terms, _) = self.keys.entry(key.key_list.kid()).or_default();
         terms.push(Arc::new(key));
     }
 
@@ -169,7 +171,7 @@ pub fn sensor(name: &str, tenant: &str) -> Account {
 
 pub fn small_event(account: &Account, seq: u64, severity: u32) -> Item {
     let event = event(account, 0, seq, BEGIN_MS, "ip", "203.0.113.7");
-    let event = cybermesh_proto::message::pb::event::v1::Event { severity_id: severity, ..event };
+    let event = Event { severity_id: severity, ..event };
     cybermesh_effects::items::signed_with(account, &event, &[cybermesh_proto::keys::Algorithm::Ed25519])
 }
 
@@ -236,7 +238,7 @@ impl Node {
         for (batch, number) in batches.iter().zip(0..) {
             outcomes.extend(batch.items().iter().map(|item| ItemOutcome {
                 id: item.id(),
-                code,
+                codes: vec![code; item.item().transaction_count()],
                 batch: number,
             }));
         }
@@ -244,6 +246,16 @@ impl Node {
         self.pool.applied(self.registry.applied, &references, &outcomes);
         self.pool.certified(self.registry.applied);
     }
+}
+
+/// Returns the events with these sequence numbers, for a bundle.
+pub fn events(account: &Account, seqs: std::ops::RangeInclusive<u64>) -> Vec<Event> {
+    seqs.map(|seq| Event { severity_id: 3, ..event(account, 0, seq, BEGIN_MS, "ip", "203.0.113.7") })
+        .collect()
+}
+
+pub fn first_event(item: &CheckedItem) -> &SignedEvent {
+    item.item().bundle().unwrap().first()
 }
 
 pub fn ids(batch: &CheckedBatch) -> Vec<ItemId> {
@@ -259,7 +271,7 @@ pub fn code<T: std::fmt::Debug>(result: Result<T, CheckError>) -> Code {
 }
 
 pub fn admins(accounts: &[&str], threshold: u8) -> Option<Arc<AdministratorSet>> {
-    let mut keys: Vec<_> = accounts.iter().map(|name| bundle(name)).collect();
-    keys.sort_by_key(|bundle| bundle.kid());
+    let mut keys: Vec<_> = accounts.iter().map(|name| key_list(name)).collect();
+    keys.sort_by_key(|key_list| key_list.kid());
     Some(Arc::new(AdministratorSet { threshold, keys: List::new(keys).unwrap() }))
 }

@@ -104,7 +104,7 @@ fn refusal_in(body: &[u8]) -> Option<Refusal> {
 
 async fn post(membership: &Membership, node: &TicketNode) -> Result<(StatusCode, Vec<u8>), ClientError> {
     let tenant: String = tenant_of(&membership.path).bytes().map(percent_encoded).collect();
-    let body = serde_json::json!({ "signed_event": membership.enrolment }).to_string();
+    let body = serde_json::json!({ "bundle": membership.enrolment }).to_string();
     let request = Request::post(format!("/v1/domains/{tenant}/nodes"))
         .header(header::CONTENT_TYPE, "application/json")
         .body(Body::from(body))

@@ -180,7 +180,7 @@ fn sign_enrolment(
         |(name, value): &(String, String)| pb::Attribute { name: name.clone(), value: value.clone() };
     let (info, signer) = (&ticket.info, ticket.key.kid());
     let enrolment = pb::Enrolment {
-        bundle: encode_canonical(key.bundle()),
+        key_list: encode_canonical(key.key_list()),
         attributes: attributes.iter().map(attribute).collect(),
         signatures: key.sign(&Enrolment::signing_bytes(info.genesis, signer, path))?,
     };

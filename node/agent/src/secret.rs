@@ -5,11 +5,11 @@
 
 use std::fmt;
 
+use cybermesh_client::sign_bundle;
 use cybermesh_keys::{KeyError, KeyRole, KeySet, SignError, Signer as _};
 use cybermesh_proto::consensus::{Item, ItemKind};
-use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::keys::{Algorithm, KeyBundle};
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::message::pb::event::v1 as pb;
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::{Code, Kid, Refusal};
@@ -52,14 +52,14 @@ impl SecretKey {
 
     /// Returns the public keys.
     #[must_use]
-    pub fn bundle(&self) -> &KeyBundle {
-        self.keys.bundle()
+    pub fn key_list(&self) -> &KeyList {
+        self.keys.key_list()
     }
 
     /// Returns the key id.
     #[must_use]
     pub fn kid(&self) -> Kid {
-        self.bundle().kid()
+        self.key_list().kid()
     }
 
     /// Signs a message with both keys.
@@ -67,11 +67,9 @@ impl SecretKey {
         Ok(signature_list(self.kid(), self.keys.sign(message)?))
     }
 
-    /// Signs an event.
+    /// Signs an event as a bundle of one.
     pub fn sign_event(&self, event: &pb::Event) -> Result<Item, Failure> {
-        let event = event.encode_to_vec();
-        let signatures = self.sign(&event_signing_bytes(&event))?;
-        let item = ItemKind::Event.item(SignedEvent::assemble(event, signatures));
+        let item = ItemKind::Event.item(sign_bundle(&self.keys, [event.encode_to_vec()])?);
         let too_large = || Refusal::new(Code::WireTooLarge, "the event exceeds the size of an item");
         item.ok_or_else(|| Failure::refused("the agent's event is invalid", too_large()))
     }

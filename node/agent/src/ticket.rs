@@ -17,7 +17,7 @@
 //!     nodes: vec![node],
 //!     authority: None,
 //! };
-//! // The chain must register `ticket.key.bundle()`.
+//! // The chain must register `ticket.key.key_list()`.
 //! let ticket = Ticket::new(info, SecretKey::generate()?)?;
 //! assert_eq!(ticket.to_string().parse::<Ticket>()?.info, ticket.info);
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
+use cybermesh_proto::Refusal;
+use cybermesh_proto::event::{BareEvent, Bundle};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
-use cybermesh_proto::message::signature_list;
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::DenyRules;
+use crate::{DenyRules, sign_bundle};
 
 /// JSON escapes can make an event six times as long as its bytes.
 pub const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
@@ -85,9 +85,16 @@ fn one() -> u32 {
 }
 
 impl Draft {
-    /// Reads the JSON of an event file.
-    pub fn from_json(bytes: &[u8]) -> Result<Self, Failure> {
-        serde_json::from_slice(bytes).map_err(|error| Self::invalid(&error))
+    /// Reads an event file with one or more events, one after the other.
+    pub fn all_from_json(bytes: &[u8]) -> Result<Vec<Self>, Failure> {
+        let drafts =
+            serde_json::Deserializer::from_slice(bytes).into_iter().collect::<Result<Vec<Self>, _>>();
+        let drafts = drafts.map_err(|error| Self::invalid(&error))?;
+        if drafts.is_empty() {
+            Err(Self::invalid(&serde::de::Error::custom("the file is empty")))
+        } else {
+            Ok(drafts)
+        }
     }
 
     /// Reads JSON that is parsed already, so an error names no position.
@@ -99,21 +106,20 @@ impl Draft {
         Failure::usage(format!("invalid event JSON: {error}"), "see `cybermesh event sign --help`")
     }
 
-    /// Signs the event with all keys of its producer, unless the event is malformed.
-    pub fn sign(self, keys: &KeySet) -> Result<SignedEvent, Failure> {
-        self.sign_unless_denied(keys, &DenyRules::default())
-    }
-
-    /// Signs the event, unless it is malformed or one of these rules denies it.
-    pub fn sign_unless_denied(self, keys: &KeySet, rules: &DenyRules) -> Result<SignedEvent, Failure> {
-        let kid = keys.bundle().kid();
-        let event_bytes = self.into_event(kid.0.as_bytes())?.encode_to_vec();
-        let refused = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
-        let event = SignedEvent::decode_unsigned(&event_bytes).map_err(refused)?;
-        rules.check(&event).map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
-        let signatures = keys.sign(&event_signing_bytes(&event_bytes))?;
-        let record = SignedEvent::assemble(event_bytes, signature_list(kid, signatures));
-        SignedEvent::decode(&record).map_err(refused)
+    /// Signs events as one bundle, unless an event is malformed, is out of sequence, or is denied by one of the rules.
+    pub fn sign(drafts: Vec<Self>, keys: &KeySet, rules: &DenyRules) -> Result<Bundle, Failure> {
+        let (kid, count) = (keys.key_list().kid(), drafts.len());
+        let invalid = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
+        let mut events = Vec::new();
+        for (index, draft) in drafts.into_iter().enumerate() {
+            let blame = |refusal: Refusal| refusal.at_event(u8::try_from(index).unwrap_or(u8::MAX), count);
+            let bytes = draft.into_event(kid.0.as_bytes())?.encode_to_vec();
+            let event = BareEvent::decode(bytes.clone()).map_err(blame).map_err(invalid)?;
+            let allowed = rules.check(event.event()).map_err(blame);
+            allowed.map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
+            events.push(bytes);
+        }
+        Bundle::decode(sign_bundle(keys, events)?).map_err(invalid)
     }
 
     fn into_event(self, producer: &[u8; 32]) -> Result<Event, Failure> {
@@ -195,8 +201,8 @@ mod tests {
         for case in fixture["cases"].as_array().unwrap() {
             let mut fields = fixture["base"].as_object().unwrap().clone();
             fields.extend(case["with"].as_object().unwrap().clone());
-            let draft = Draft::from_json(&serde_json::to_vec(&fields).unwrap());
-            let event = draft.and_then(|draft| draft.into_event(&[0; 32])).ok();
+            let draft = Draft::all_from_json(&serde_json::to_vec(&fields).unwrap());
+            let event = draft.and_then(|mut drafts| drafts.remove(0).into_event(&[0; 32])).ok();
             let hash = event.map(|event| sha256(&[&event.encode_to_vec()]).to_string());
             assert_eq!(hash.as_deref(), case["sha256"].as_str(), "{case}");
         }

@@ -14,13 +14,11 @@ use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::{HEIGHTS_REPLY_BYTES_MAX, pb};
 use cybermesh_keys::Fast;
 use cybermesh_proto::consensus::{Decision, ValidatorSet};
-use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::{ChainId, Code, Epoch, Height, Refusal};
 use cybermesh_service::time::now_ms;
 use cybermesh_verify::LightClient;
 use cybermesh_verify::heights::{HeightPart, HeightsVerifier, VerifiedHeight};
 use cybermesh_verify::replies::{ClaimedDecision, follow_epochs};
-use prost::Message as _;
 use tokio::task::spawn_blocking;
 use tonic::Streaming;
 
@@ -242,7 +240,7 @@ impl Subscription {
         });
         let check = move |light_client: &mut LightClient| -> Result<_, Refusal> {
             let heights = verifier.accept(parts.collect(), proof, light_client, &Fast)?;
-            Ok((verifier, decoded(heights, light_client, with_items)?))
+            Ok((verifier, with_validators(heights, light_client, with_items)?))
         };
         let (verifier, heights) = run_check(node, epochs, check).await?;
         self.verifier = Some(verifier);
@@ -284,8 +282,8 @@ fn lock(epochs: &Epochs) -> MutexGuard<'_, LightClient> {
     epochs.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Decodes the leaves, and adds the validators.
-fn decoded(
+/// Adds the validators.
+fn with_validators(
     heights: Vec<VerifiedHeight>,
     light_client: &LightClient,
     with_items: bool,
@@ -294,9 +292,6 @@ fn decoded(
     // The heights of an epoch share one copy of its validators.
     let mut shared: Option<(Epoch, Arc<ValidatorSet>)> = None;
     for VerifiedHeight { decision, header, qc, leaves, items } in heights {
-        let leaves: Result<Vec<_>, _> =
-            leaves.into_iter().map(|leaf| Leaf::decode(leaf.as_slice())).collect();
-        let leaves = leaves.map_err(|error| Refusal::new(Code::RecordMalformed, error.to_string()))?;
         if with_items && shared.as_ref().is_none_or(|(epoch, _)| *epoch != decision.epoch) {
             shared = Some((decision.epoch, Arc::new(light_client.committee_of(decision.epoch)?.set.clone())));
         }

@@ -1,10 +1,8 @@
-//! Signs a producer's events, and reads its registration from the chain.
+//! Reads the registration of a producer's key from the chain.
 
 use cybermesh_executor::rows::{KeyRow, RowName, decode};
-use cybermesh_keys::{KeySet, SignError, Signer as _};
+use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::Kid;
-use cybermesh_proto::event::{SignedEvent, event_signing_bytes};
-use cybermesh_proto::message::signature_list;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 
@@ -21,13 +19,7 @@ pub struct KeySigner {
 impl KeySigner {
     /// Returns the ID of the key.
     pub fn kid(&self) -> Kid {
-        self.keys.bundle().kid()
-    }
-
-    /// Signs an encoded event, and returns the encoded signed event.
-    pub fn signed(&self, event: Vec<u8>) -> Result<Vec<u8>, SignError> {
-        let signatures = self.keys.sign(&event_signing_bytes(&event))?;
-        Ok(SignedEvent::assemble(event, signature_list(self.kid(), signatures)))
+        self.keys.key_list().kid()
     }
 
     /// Refuses a key, tenant or network with which every event would become a dead letter. The function

@@ -18,11 +18,13 @@
 //! | follow the rows of an agent | [`Client::agent_events`] |
 //! | send one signed item | [`send()`] |
 //! | execute a rejected event again | [`redrive`] |
-//! | number, sign and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`] |
+//! | number, bundle and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`], [`Pipeline`] |
+//! | sign bundles for Kafka | [`submitter::StreamState::sign_for_bus`] |
 
 mod agent;
 mod audit;
 mod backoff;
+mod bundling;
 mod channel;
 mod cluster;
 mod connect;
@@ -34,6 +36,7 @@ mod error;
 mod heights;
 mod key_signer;
 mod numbering;
+mod pipeline;
 pub mod producers;
 mod pruning;
 pub mod redrive;
@@ -47,6 +50,7 @@ mod subtrees;
 pub use agent::AgentStream;
 pub use audit::FirstLeaf;
 pub use backoff::Backoff;
+pub use bundling::{BundleSize, GATHER_MAX, draft_bundle, sign_bundle};
 pub use channel::NodeChannel;
 pub use cluster::Cluster;
 pub use connect::{Channels, connect, connect_parent, is_loopback};
@@ -57,7 +61,8 @@ pub use endpoints::{Endpoint, Endpoints};
 pub use error::ClientError;
 pub use heights::HeightSource;
 pub use key_signer::KeySigner;
-pub use numbering::{BATCH_EVENTS_MAX, UnsignedEvent, unused_seq};
+pub use numbering::{BATCH_EVENTS_MAX, Place, UnsignedEvent, unused_seq};
+pub use pipeline::Pipeline;
 pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
 pub use send::{Sent, send};
 pub use source::{Contents, ProvenHeight, Source, SourceError};

@@ -1,22 +1,46 @@
 //! Gives events their sequence numbers.
 
-use cybermesh_proto::domain::Domain;
-use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::hash::tagged;
+use cybermesh_proto::event::BareEvent;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ItemId, Kid, Refusal};
 use prost::Message as _;
+
+/// The place that an event may have in its bundle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Place {
+    /// The event may share a bundle with earlier and later events.
+    Any,
+    /// The event is critical, and closes its bundle.
+    Last,
+    /// The nodes may refuse the event, and would refuse its neighbours with it.
+    Alone,
+}
+
+impl Place {
+    /// Returns the place that the type and the severity of an event give it.
+    #[must_use]
+    pub fn of(event: &Event) -> Self {
+        match (Role::of_event(&event.r#type), event.severity_id) {
+            (Role::Agent, _) => Self::Alone,
+            (_, 5 | 6) => Self::Last,
+            _ => Self::Any,
+        }
+    }
+}
 
 /// A valid event with its sequence number.
 #[derive(Clone, Debug)]
 pub struct UnsignedEvent {
     /// The sequence number.
     pub seq: u64,
-    /// The ID, which does not depend on the signatures.
+    /// The ID, which does not depend on the bundle.
     pub id: ItemId,
     /// The event's type.
     pub event_type: String,
-    /// The bytes to sign.
+    /// The place in a bundle.
+    pub place: Place,
+    /// The encoded event.
     pub bytes: Vec<u8>,
 }
 
@@ -27,12 +51,12 @@ impl UnsignedEvent {
         event.stream = stream;
         event.seq = seq;
         let bytes = event.encode_to_vec();
-        SignedEvent::decode_unsigned(&bytes)?;
-        Ok(Self { seq, id: ItemId(tagged(Domain::EVENT_ID, &bytes)), event_type: event.r#type, bytes })
+        let id = BareEvent::decode(bytes.clone())?.id();
+        Ok(Self { seq, id, place: Place::of(&event), event_type: event.r#type, bytes })
     }
 }
 
-/// A submitter has at most 256 events in flight, which the nodes usually decide in one or two blocks.
+/// A submitter has at most 256 events in flight, in all its bundles together, which the nodes usually decide in one or two blocks.
 pub const BATCH_EVENTS_MAX: usize = 256;
 
 /// Returns the next sequence number of a submitter. A stored number that the chain has already reached

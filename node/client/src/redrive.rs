@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_executor::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};
-use cybermesh_executor::rows::{Bundle, KeyRow, ProducerId, Redriven, Space, keys};
+use cybermesh_executor::rows::{KeyListRow, KeyRow, ProducerId, Redriven, Space, keys};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::{Item, ItemKind};
@@ -249,7 +249,7 @@ fn sign(
     rejection: Option<&Rejection>,
 ) -> Result<Item, Outcome> {
     let (origin, proof) = match (rejection, &candidate.gap) {
-        (_, Ok(gap)) => (candidate.event.received().to_vec(), Proof::Gap(gap.clone())),
+        (_, Ok(gap)) => (candidate.event.encode(), Proof::Gap(gap.clone())),
         (Some(Ok((outcome, origin, proof))), _) => {
             let code = Code::from_number(*outcome).map_or("another code", Code::name);
             if code != candidate.code {
@@ -261,7 +261,7 @@ fn sign(
         (Some(Err(error)), _) => return Err(Outcome::Failed(error.clone())),
         (None, Err(why)) => return Err(Outcome::Impossible(why.clone())),
     };
-    let kid = operator.bundle().kid();
+    let kid = operator.key_list().kid();
     let redrive = Redrive {
         chain: client.light_client().genesis().chain().0.as_bytes().to_vec(),
         operator: kid.0.as_bytes().to_vec(),
@@ -365,12 +365,12 @@ async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<
             if let AuditEntry::GapClosed(range) = &leaf.entry
                 && open.iter().any(|candidate| was_unused(range, &candidate.event))
             {
-                let (proof, (bundle, demand)) =
+                let (proof, (key_list, demand)) =
                     (gap(client, index).await?, producer(client, range.kid).await?);
                 for candidate in open.extract_if(.., |candidate| was_unused(range, &candidate.event)) {
-                    let signer = Signer { bundle: &bundle.0, demand };
-                    candidate.gap = match candidate.event.clone().verify(signer, &PureRust) {
-                        Ok(_) => Ok(proof.clone()),
+                    let signer = Signer { key_list: &key_list.0, demand };
+                    candidate.gap = match candidate.event.verify(signer, &PureRust) {
+                        Ok(()) => Ok(proof.clone()),
                         Err(refusal) => Err(format!("its producer has not signed it: {}", refusal.note)),
                     };
                 }
@@ -385,14 +385,14 @@ async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<
 }
 
 /// Returns the proven public keys of a producer, and the signatures that the chain demands of it now.
-async fn producer(client: &mut Client, kid: Kid) -> Result<(Bundle, Demand), Failure> {
+async fn producer(client: &mut Client, kid: Kid) -> Result<(KeyListRow, Demand), Failure> {
     let key = client.row(keys::by_kid(Space::Keys, &kid), 0).await?;
-    let bundle = client.row(keys::by_kid(Space::Bundles, &kid), 0).await?;
-    let (row, bundle) = (key.proof.value.zip(bundle.proof.value))
+    let key_list = client.row(keys::by_kid(Space::KeyLists, &kid), 0).await?;
+    let (row, key_list) = (key.proof.value.zip(key_list.proof.value))
         .ok_or_else(|| Failure::not_found(format!("the registry has no key {kid}")))?;
     let row: KeyRow = read_row(row.as_slice())?;
-    let demand = row.at(key.decision.height).map_or(Demand::WholeBundle, |terms| terms.demand);
-    Ok((read_row(bundle.as_slice())?, demand))
+    let demand = row.at(key.decision.height).map_or(Demand::AllKeys, |terms| terms.demand);
+    Ok((read_row(key_list.as_slice())?, demand))
 }
 
 async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {

@@ -23,6 +23,7 @@ use super::{Channels, ClientError, Endpoint, NodeChannel};
 pub(crate) const CALLS_MAX: usize = 64;
 
 /// A connection to one node, with the epochs that the client has verified so far.
+#[derive(Clone)]
 pub struct Client {
     name: String,
     channel: NodeChannel,
@@ -52,7 +53,7 @@ pub struct ProvenBlock {
 pub struct ProvenItem {
     /// The verified content of the receipt.
     pub verified: VerifiedReceipt,
-    /// The item as it was received.
+    /// The signed event, or any other item as it was received.
     pub item: Item,
     /// The requested event, if `item` is the redrive that applied this event.
     pub redriven: Option<SignedEvent>,
@@ -276,14 +277,19 @@ impl Client {
         Ok(Some(ProvenItem { verified, item: receipt.leaf.item, redriven, receipt: ended.receipt }))
     }
 
-    /// Submits an item. Admission is not proven; [`Self::item`] proves the outcome.
+    /// Submits an item, and returns its id, or for a bundle the id of its first event. Admission is not proven;
+    /// [`Self::item`] proves the outcome.
     pub async fn submit(&self, item: &Item) -> Result<ItemId, ClientError> {
         use pb::submit_request::Item as Sent;
         let refused = |refusal| ClientError::Refused { node: "this program".into(), refusal };
-        let id = item.identity().map_err(refused)?;
+        let id = match item {
+            Item::Event(bytes) => bytes.bundle().map(|bundle| bundle.first().id()),
+            _ => item.identity(),
+        };
+        let id = id.map_err(refused)?;
         let bytes = item.bytes().to_vec();
         let sent = match item.kind() {
-            ItemKind::Event => Sent::Event(bytes),
+            ItemKind::Event => Sent::Bundle(bytes),
             ItemKind::Governance => Sent::Governance(bytes),
             ItemKind::Redrive => Sent::Redrive(bytes),
             ItemKind::Evidence | ItemKind::Report => {
@@ -294,7 +300,7 @@ impl Client {
             }
         };
         let answer = self.node.clone().submit(pb::SubmitRequest { item: Some(sent) }).await;
-        if self.reply_of(answer)?.id == id.0.as_bytes() {
+        if self.reply_of(answer)?.ids.first().is_some_and(|first| first == id.0.as_bytes()) {
             Ok(id)
         } else {
             Err(self.mismatch("the reply has the id of another item"))

@@ -25,7 +25,8 @@ pub struct Sent {
 }
 
 /// Sends an item until its outcome is proven, every reachable node has refused it, or `within` has elapsed.
-/// An outcome that is not final is returned only at the deadline. The function waits for a quota that frees in time.
+/// The outcome of a bundle is that of its first event. An outcome that is not final is returned only at the deadline.
+/// The function waits for a quota that frees in time.
 pub async fn send(
     channels: &Channels,
     nodes: &[Endpoint],

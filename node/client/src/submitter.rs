@@ -1,43 +1,34 @@
-//! Hands the events of one stream to the nodes by `Load`, until the fate of each event is proven.
+//! Hands the events of one stream to the nodes in bundles, by `Load`, until the fate of each event is proven.
+//!
+//! If a node refuses a bundle because of one event, that event travels alone from then on, and the others are bundled
+//! again. Every event keeps its number, because another node may still decide the refused bundle.
 //!
 //! The replies of `Load` carry no proof, and a client that may only submit gets no receipt for these events. The
 //! state, however, stores the start of the event's ID for each used sequence number. The submitter reads these rows
 //! with their proofs, so a lying node can delay an event but cannot make the gateway drop it.
 
+mod state;
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cybermesh_api::pb;
-use cybermesh_executor::in_force::InForce;
-use cybermesh_executor::rows::{
-    CHUNK_SEQS, Chunk, GROUP_SEQS, KeyRow, Marks, Policies, ProducerId, Row, RowName, Space, Stream, Terms,
-    decode, keys,
-};
-use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_executor::rows::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, ProducerId, keys};
 use cybermesh_proto::{Class, Code, Kid, Refusal};
 use cybermesh_service::process::blocking;
-use cybermesh_service::time::{format_duration, now_ms, now_us};
+use cybermesh_service::time::now_us;
 use cybermesh_service::{Failure, traces};
-use tokio::time::timeout;
 
-use crate::{Backoff, Client, ClientError, DenyRules, KeySigner, UnsignedEvent};
+use self::state::{Attempt, read_row, read_state, within_timeout};
+pub use self::state::{StreamState, first_recent_state};
+use crate::{Backoff, BundleSize, Client, ClientError, KeySigner, Place, UnsignedEvent};
 
-/// One node gets 15 s to decide and prove a batch.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// An attempt sends at most 2 MiB, so that a slow link can finish a batch of large events in parts.
+/// An attempt sends at most 2 MiB of events, so that a slow link can finish a batch of large events in parts.
 const ATTEMPT_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// A message of `Load` has 32 events, which stay below its limit of 4 MiB.
-const MESSAGE_EVENTS_MAX: usize = 32;
-/// A decision is at most 60 s old. An idle chain decides every 10 s, and an old state would hide used numbers and
-/// newly allowed types.
-const DECISION_AGE_MS_MAX: u64 = 60_000;
-
-/// The result of a request to one node. After an error, the submitter asks the next node.
-type Attempt<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+/// A message of `Load` has 16 bundles, which stay below its limit of 4 MiB.
+const MESSAGE_BUNDLES_MAX: usize = 16;
 
 /// The final state of an event.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,50 +46,11 @@ pub enum Fate {
     NumberTaken,
 }
 
-/// The proven state of a stream and its key at a recent height.
-pub struct StreamState {
-    height: u64,
-    /// The time of that height's decision, in ms since 1970.
-    pub decided_at_ms: u64,
-    /// The used sequence numbers.
-    pub stream: Stream,
-    /// The tenant of the key, which is the scope of the stream's rows.
-    tenant: String,
-    terms: Terms,
-    /// The chain's limit for an event, which may be below the protocol's.
-    event_bytes_max: usize,
-    /// The policy rules that deny events of this key.
-    pub deny_rules: DenyRules,
-}
-
-impl StreamState {
-    /// Refuses an event that the nodes would refuse, or that a policy denies. Call it before the event gets its number.
-    pub fn check(&self, event: &UnsignedEvent) -> Result<(), Refusal> {
-        self.check_admission(event)?;
-        self.deny_rules.check(&SignedEvent::decode_unsigned(&event.bytes)?)
-    }
-
-    /// Refuses an event that the nodes would refuse again and again, which would block its source.
-    fn check_admission(&self, event: &UnsignedEvent) -> Result<(), Refusal> {
-        let (length, max) = (event.bytes.len(), self.event_bytes_max);
-        if length > max {
-            let note = format!(
-                "the event has {length} bytes; the limit of this chain is {max}, so set event_bytes = {max} in the gateway's file"
-            );
-            return Err(Refusal::new(Code::EventTooLarge, note));
-        }
-        if !self.terms.allows(&event.event_type) {
-            let note = format!("the gateway's key may not sign {}", event.event_type);
-            return Err(Refusal::new(Code::AuthzDenyType, note));
-        }
-        Ok(())
-    }
-}
-
 /// An event of the current batch.
-struct InFlight<'a> {
-    event: &'a UnsignedEvent,
-    signed: Vec<u8>,
+struct InFlight {
+    event: UnsignedEvent,
+    /// Whether a node has refused a bundle with this event because of a neighbour.
+    was_bundled_again: bool,
     /// The outcome and height that the current node has reported.
     reported: Option<(Code, u64)>,
     /// The nodes that found the event outside the limits of the gateway's grant.
@@ -108,7 +60,8 @@ struct InFlight<'a> {
     fate: Option<Fate>,
 }
 
-/// The connection of one source to the cluster.
+/// The connection of one source to the cluster. A clone shares the connection until one of them changes the node.
+#[derive(Clone)]
 pub struct Submitter {
     signer: Arc<KeySigner>,
     /// The name of the source, for the log.
@@ -118,13 +71,22 @@ pub struct Submitter {
     node: usize,
     client: Option<Client>,
     /// The highest height that a node has proven.
-    height: u64,
+    pub(crate) height: u64,
+    bundle_size: BundleSize,
 }
 
 impl Submitter {
     /// Creates the submitter of a stream. The submitter connects when it is first used.
     pub fn new(signer: Arc<KeySigner>, name: &str, stream: u32) -> Self {
-        Self { signer, name: name.to_owned(), stream, node: 0, client: None, height: 0 }
+        Self {
+            signer,
+            name: name.to_owned(),
+            stream,
+            node: 0,
+            client: None,
+            height: 0,
+            bundle_size: BundleSize::MAX,
+        }
     }
 
     /// Returns the ID of the signing key.
@@ -144,31 +106,20 @@ impl Submitter {
         }
     }
 
-    /// Signs the events, and sends them to the nodes in turn until each event has a fate.
+    /// Signs the events in bundles, and sends these to the nodes in turn until each event has a fate.
     pub async fn settle(&mut self, events: &[UnsignedEvent]) -> Result<Vec<Fate>, Failure> {
-        let (signer, start_us) = (Arc::clone(&self.signer), now_us());
-        let unsigned: Vec<_> = events.iter().map(|event| event.bytes.clone()).collect();
-        let sign =
-            move || unsigned.into_iter().map(|event| signer.signed(event)).collect::<Result<Vec<_>, _>>();
-        let signed = blocking(sign).await??;
-        let mut batch = Vec::new();
-        for (event, signed) in events.iter().zip(signed) {
-            batch.push(InFlight {
-                event,
-                signed,
-                reported: None,
-                denied_by: BTreeSet::new(),
-                retry_after_ms: None,
-                fate: None,
-            });
-        }
+        let start_us = now_us();
+        let mut batch: Vec<_> = events.iter().cloned().map(InFlight::new).collect();
         let mut backoff = Backoff::default();
         while batch.iter().any(|event| event.fate.is_none()) {
-            if let Err(error) = within_timeout(self.attempt(&mut batch)).await {
+            let mut open = first_open(&mut batch);
+            let unsigned: Vec<_> = open.iter().map(|open| open.event.clone()).collect();
+            let (signer, size) = (Arc::clone(&self.signer), self.bundle_size);
+            let bundles = blocking(move || size.sign(&signer.keys, unsigned)).await??;
+            if let Err(error) = within_timeout(self.attempt(&mut open, bundles)).await {
                 self.change_node(&error.to_string());
-                backoff
-                    .wait_for(batch.iter_mut().filter_map(|event| event.retry_after_ms.take()).min())
-                    .await;
+                let retry_after_ms = batch.iter_mut().filter_map(|event| event.retry_after_ms.take()).min();
+                backoff.wait_for(retry_after_ms).await;
             }
         }
         for InFlight { event, fate, .. } in &batch {
@@ -183,17 +134,16 @@ impl Submitter {
         Ok(batch.into_iter().filter_map(|event| event.fate).collect())
     }
 
-    /// Sends the first open events to the current node, and fails unless all of them get a fate.
-    async fn attempt(&mut self, batch: &mut [InFlight<'_>]) -> Attempt<()> {
+    /// Sends the bundles of the open events to the current node, and fails unless all these events get a fate.
+    async fn attempt(&mut self, open: &mut [&mut InFlight], bundles: Vec<(Vec<u8>, usize)>) -> Attempt<()> {
         let (kid, stream, node) = (self.signer.kid(), self.stream, self.node);
         let nodes = self.signer.cluster.nodes.len();
-        let mut open = first_open(batch);
-        let refusal = load(self.connect().await?, node, &mut open).await?;
+        let refusal = load(self.connect().await?, node, open, bundles).await?;
         let state = self.newest_state().await?;
         let client = self.connect().await?;
         let mut marks = BTreeMap::new();
-        for event in &mut open {
-            let user = read_user(client, (kid, stream), &state, &mut marks, event.event).await?;
+        for event in open.iter_mut() {
+            let user = read_user(client, (kid, stream), &state, &mut marks, &event.event).await?;
             event.fate = event.fate_of(user, &state, nodes);
         }
         let count = open.iter().filter(|event| event.fate.is_none()).count();
@@ -213,6 +163,7 @@ impl Submitter {
             return Err(format!("the node shows height {shown}, but height {proven} is decided").into());
         }
         self.height = state.height;
+        self.bundle_size = state.bundle_size;
         Ok(state)
     }
 
@@ -236,11 +187,11 @@ impl Submitter {
 }
 
 /// Returns the events without a fate that fit into one attempt.
-fn first_open<'a, 'b>(batch: &'a mut [InFlight<'b>]) -> Vec<&'a mut InFlight<'b>> {
+fn first_open(batch: &mut [InFlight]) -> Vec<&mut InFlight> {
     let mut bytes = 0_usize;
     let open = batch.iter_mut().filter(|event| event.fate.is_none());
     open.take_while(|event| {
-        bytes = bytes.saturating_add(event.signed.len());
+        bytes = bytes.saturating_add(event.event.bytes.len());
         bytes <= ATTEMPT_BYTES_MAX
     })
     .collect()
@@ -254,7 +205,12 @@ enum SeqUser {
     AnotherEvent,
 }
 
-impl InFlight<'_> {
+impl InFlight {
+    const fn new(event: UnsignedEvent) -> Self {
+        let denied_by = BTreeSet::new();
+        Self { event, was_bundled_again: false, reported: None, denied_by, retry_after_ms: None, fate: None }
+    }
+
     fn fate_of(&self, user: SeqUser, state: &StreamState, nodes: usize) -> Option<Fate> {
         match user {
             SeqUser::ThisEvent => {
@@ -268,110 +224,92 @@ impl InFlight<'_> {
                 Some(Fate::Refused(Refusal::new(Code::AuthzDenyLimits, note)))
             }
             // A block judges an event that a new policy denies, so that its number leaves no gap.
-            SeqUser::Unused => state.check_admission(self.event).err().map(Fate::Refused),
+            SeqUser::Unused => state.check_admission(&self.event).err().map(Fate::Refused),
         }
     }
-}
-
-async fn within_timeout<T>(attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
-    timeout(ATTEMPT_TIMEOUT, attempt).await.map_err(|_| "the node did not finish in time")?
 }
 
 /// Makes one `Load` call, which ends once the node has certified all outcomes. Returns the last refusal.
-async fn load(client: &mut Client, node: usize, open: &mut [&mut InFlight<'_>]) -> Attempt<Option<String>> {
-    let mut messages = Vec::new();
-    for chunk in open.chunks(MESSAGE_EVENTS_MAX) {
-        messages.push(pb::LoadRequest { events: chunk.iter().map(|event| event.signed.clone()).collect() });
-    }
+async fn load(
+    client: &mut Client,
+    node: usize,
+    open: &mut [&mut InFlight],
+    bundles: Vec<(Vec<u8>, usize)>,
+) -> Attempt<Option<String>> {
     for event in open.iter_mut() {
         event.reported = None;
     }
+    let mut messages: Vec<pb::LoadRequest> = Vec::new();
+    let mut ranges: Vec<Range<usize>> = Vec::new();
+    for (bundle, count) in bundles {
+        let start = ranges.last().map_or(0, |previous| previous.end);
+        ranges.push(start..start.saturating_add(count));
+        match messages.last_mut() {
+            Some(message) if message.bundles.len() < MESSAGE_BUNDLES_MAX => message.bundles.push(bundle),
+            _ => messages.push(pb::LoadRequest { bundles: vec![bundle] }),
+        }
+    }
     let name = client.name().to_owned();
     let failed = |status: tonic::Status| ClientError::from_status(&name, &status);
-    let code_of = |number: u32| u16::try_from(number).ok().and_then(Code::from_number);
-    let index_of = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     let mut replies = client.raw().load(tokio_stream::iter(messages)).await.map_err(failed)?.into_inner();
     let mut last_refusal = None;
     while let Some(reply) = replies.message().await.map_err(failed)? {
-        for refused in reply.refused {
-            let code = code_of(refused.code);
-            match (open.get_mut(index_of(refused.number)), code) {
-                (Some(event), Some(Code::AuthzDenyLimits)) => event.denied_by.extend([node]),
-                (Some(event), Some(Code::QuotaExceeded)) => {
-                    event.retry_after_ms = Some(refused.retry_after_ms)
-                }
-                _ => {}
-            }
-            last_refusal = Some(format!("{}: {}", code.map_or("unknown code", Code::name), refused.note));
-        }
-        for applied in reply.applied {
-            for (number, outcome) in applied.numbers.into_iter().zip(applied.outcomes) {
-                let outcome = code_of(outcome).filter(|code| code.class() == Class::Final);
-                if let (Some(event), Some(outcome)) = (open.get_mut(index_of(number)), outcome) {
-                    event.reported = Some((outcome, applied.height));
-                }
-            }
-        }
+        last_refusal = on_reply(open, &ranges, node, &reply).or(last_refusal);
     }
     Ok(last_refusal)
 }
 
-async fn read_row<R: Row>(client: &mut Client, key: Vec<u8>, height: u64) -> Attempt<(Decision, Option<R>)> {
-    let proven = client.row(key.clone(), height).await?;
-    let row = proven.proof.value.map(|value| decode::<R>(&key, value.as_slice())).transpose();
-    Ok((proven.decision, row.map_err(|error| error.to_string())?))
-}
-
-/// Asks each node once, until one shows a recent state of the stream.
-pub async fn first_recent_state(signer: &KeySigner, stream: u32) -> Result<StreamState, String> {
-    let cluster = &signer.cluster;
-    let mut last_error = "no node is configured".to_owned();
-    for node in &cluster.nodes {
-        let state = within_timeout(async {
-            let mut client = Client::connect(&cluster.channels, node, cluster.chain).await?;
-            read_state(&mut client, signer.kid(), stream).await
-        });
-        match state.await {
-            Ok(state) => return Ok(state),
-            Err(error) => last_error = format!("{}: {error}", node.name),
+/// Notes what a node reports about the open events. `ranges` has the events of each bundle. Returns the last refusal.
+fn on_reply(
+    open: &mut [&mut InFlight],
+    ranges: &[Range<usize>],
+    node: usize,
+    reply: &pb::LoadReply,
+) -> Option<String> {
+    let range_of = |number: u64| usize::try_from(number).ok().and_then(|index| ranges.get(index)).cloned();
+    for applied in &reply.applied {
+        for ((number, position), outcome) in
+            applied.numbers.iter().zip(&applied.positions).zip(&applied.outcomes)
+        {
+            let index = range_of(*number).and_then(|mut range| range.nth(*position as usize));
+            let outcome = code_of(*outcome).filter(|code| code.class() == Class::Final);
+            if let (Some(event), Some(outcome)) = (index.and_then(|index| open.get_mut(index)), outcome) {
+                event.reported = Some((outcome, applied.height));
+            }
         }
     }
-    Err(format!("no node shows a recent state of stream {stream}; {last_error}"))
+    for refused in &reply.refused {
+        if let Some(bundle) = range_of(refused.number).and_then(|range| open.get_mut(range)) {
+            on_refusal(bundle, node, refused);
+        }
+    }
+    let last = reply.refused.last()?;
+    Some(format!("{}: {}", code_of(last.code).map_or("unknown code", Code::name), last.note))
 }
 
-async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> Attempt<StreamState> {
-    let (decision, key) = read_row::<KeyRow>(client, RowName::Key(kid).key(), 0).await?;
-    let decided_at_ms = decision.time_us.get() / 1000;
-    let age_ms = now_ms().saturating_sub(decided_at_ms);
-    if age_ms > DECISION_AGE_MS_MAX {
-        let age = format_duration(age_ms);
-        return Err(
-            format!("the newest decision is {age} old; check the node, and this machine's clock").into()
-        );
+/// Prepares the next attempt for the events of a refused bundle. A node names only one event at fault, so after a second
+/// refusal all events travel alone. The number of attempts then does not grow with the number of bad events.
+fn on_refusal(bundle: &mut [&mut InFlight], node: usize, refused: &pb::Refused) {
+    let code = code_of(refused.code);
+    let at_fault = if bundle.len() == 1 { Some(0) } else { refused.event };
+    for (open, position) in bundle.iter_mut().zip(0_u32..) {
+        if code == Some(Code::QuotaExceeded) {
+            open.retry_after_ms = Some(refused.retry_after_ms);
+        } else if refused.event.is_some() || code == Some(Code::AuthzDenyLimits) {
+            let is_at_fault = at_fault == Some(position);
+            if is_at_fault || open.was_bundled_again {
+                open.event.place = Place::Alone;
+            }
+            open.was_bundled_again = true;
+            if is_at_fault && code == Some(Code::AuthzDenyLimits) {
+                open.denied_by.insert(node);
+            }
+        }
     }
-    let unknown = || format!("the key {kid} is not registered, or was revoked");
-    let key = key.ok_or_else(unknown)?;
-    let terms = key.at(decision.height).ok_or_else(unknown)?.clone();
-    let tenant = key.tenant.to_string();
-    let producer = ProducerId { tenant: &tenant, kid };
-    let height = decision.height.get();
-    let (_, stream) = read_row::<Stream>(client, keys::stream(producer, stream), height).await?;
-    let mut policies = Vec::new();
-    for scope in [ALL_TENANTS, &tenant] {
-        policies.extend(read_row::<Policies>(client, keys::subtree(Space::Policies, scope), height).await?.1);
-    }
-    let deny_rules = DenyRules::new(&InForce::new(policies), key.subject.as_str(), &terms);
-    let limit = client.light_client().genesis().genesis().limits.event_bytes;
-    let event_bytes_max = usize::try_from(limit).unwrap_or(usize::MAX);
-    Ok(StreamState {
-        height,
-        decided_at_ms,
-        stream: stream.unwrap_or_default(),
-        tenant,
-        terms,
-        event_bytes_max,
-        deny_rules,
-    })
+}
+
+fn code_of(number: u32) -> Option<Code> {
+    u16::try_from(number).ok().and_then(Code::from_number)
 }
 
 /// Proves which event has used the number of `event` (docs/reference/effects.md, §3). `groups` caches the

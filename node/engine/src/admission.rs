@@ -1,9 +1,10 @@
 //! The `admission` thread, which validates submitted items and passes them to the mempool thread.
 //!
-//! The thread checks submissions in groups, because batch verification of signatures is cheaper. Invalid
-//! items, and items that can no longer take effect ([`spent`]), are answered here and never reach the mempool.
+//! The thread checks submissions in groups, because batch verification of signatures is cheaper. A large
+//! group is split among several threads. Invalid items, and items that can no longer take effect ([`spent`]), are answered here and never reach the mempool.
 
-use std::thread::park_timeout;
+use std::panic::resume_unwind;
+use std::thread::{Builder, park_timeout, scope};
 use std::time::{Duration, Instant};
 
 use cybermesh_mempool::{CheckError, CheckedItem};
@@ -22,18 +23,24 @@ use crate::spent::{self, FreshSeqs, Spent};
 const GROUP_MAX: usize = 256;
 /// A group ends early at 4 MiB, because its bytes no longer count against any queue limit.
 const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// After a group has emptied the queues, the next one starts 5 ms after it at the earliest. A signature costs
-/// three times as much alone as in a large group. A submission to an idle node does not wait.
+/// While submissions come in quick succession, a group that has emptied the queues delays the next one until 5 ms after
+/// its start. A signature costs three times as much alone as in a large group.
 const GROUP_INTERVAL: Duration = Duration::from_millis(5);
+/// A submission that follows a pause of 1 ms delays no other. The next group would be too small to be worth a wait.
+const QUIET: Duration = Duration::from_millis(1);
+/// A thread checks at least 128 KiB, which takes ten times as long as starting the thread.
+const PART_BYTES_MIN: usize = 128 * 1024;
 
-/// Runs the thread until the engine stops.
-pub(crate) fn run(shared: &Shared) {
+/// Runs the thread until the engine stops. A group is checked on up to `threads` threads.
+pub(crate) fn run(shared: &Shared, threads: usize) {
     let mut in_flight = None::<oneshot::Receiver<()>>;
+    let mut idle_since = Instant::now();
     while let Some(first) = shared.submissions.take() {
-        let next_group = Instant::now() + GROUP_INTERVAL;
+        let begin = Instant::now();
         let group = take_group(shared, first);
+        let is_busy = group.len() > 1 || begin < idle_since + QUIET;
         let has_backlog = shared.submissions.depth() > 0;
-        let admitted = check(shared, group);
+        let admitted = check(shared, group, threads);
         if !admitted.is_empty() {
             // The mempool thread gets one group at a time. If that thread is slow, submissions wait in their
             // bounded queues.
@@ -43,9 +50,10 @@ pub(crate) fn run(shared: &Shared) {
             }
             shared.mempool.send(MempoolMsg::Admit(admitted, done));
         }
-        if !has_backlog {
-            park_timeout(next_group.saturating_duration_since(Instant::now()));
+        if is_busy && !has_backlog {
+            park_timeout(GROUP_INTERVAL.saturating_sub(begin.elapsed()));
         }
+        idle_since = Instant::now();
     }
 }
 
@@ -76,11 +84,38 @@ fn take_group(shared: &Shared, first: Submission) -> Vec<(Item, AdmissionReply)>
     group
 }
 
+/// Checks items on up to `threads` threads. The results have the order of the items.
+fn check_items(shared: &Shared, items: &[Item], threads: usize) -> Vec<Result<CheckedItem, CheckError>> {
+    let bytes: usize = items.iter().map(|item| item.bytes().len()).sum();
+    let parts = (bytes / PART_BYTES_MIN).min(threads).max(1);
+    let (registry, reg) = (StateRegistry::new(shared), shared.certified_height());
+    let check = |part: &[Item]| registry.checker().check_items(part.to_vec(), reg);
+    let mut parts = items.chunks(items.len().div_ceil(parts).max(1));
+    let first = parts.next().unwrap_or_default();
+    scope(|scope| {
+        let others: Vec<_> =
+            parts.map(|part| (part, Builder::new().spawn_scoped(scope, move || check(part)))).collect();
+        let mut results = check(first);
+        for (part, thread) in others {
+            results.extend(match thread {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+                // The system has no further thread to give.
+                Err(_) => check(part),
+            });
+        }
+        results
+    })
+}
+
 /// Returns the admissible items of a group, and answers the other submissions.
-fn check(shared: &Shared, group: Vec<(Item, AdmissionReply)>) -> Vec<(CheckedItem, AdmissionReply)> {
-    let (items, answers): (_, Vec<_>) = group.into_iter().unzip();
+fn check(
+    shared: &Shared,
+    group: Vec<(Item, AdmissionReply)>,
+    threads: usize,
+) -> Vec<(CheckedItem, AdmissionReply)> {
+    let (items, answers): (Vec<_>, Vec<_>) = group.into_iter().unzip();
     let (chain, mut fresh) = (shared.genesis.chain(), FreshSeqs::default());
-    let results = StateRegistry::new(shared).checker().check_items(items, shared.certified_height());
+    let results = check_items(shared, &items, threads);
     let mut admitted = Vec::new();
     for (checked, answer) in results.into_iter().zip(answers) {
         let refusal = match checked {
@@ -91,7 +126,7 @@ fn check(shared: &Shared, group: Vec<(Item, AdmissionReply)>) -> Vec<(CheckedIte
                 }
                 // The submitter may no longer be waiting.
                 Some(Spent::Decided) => {
-                    drop(answer.send(Ok(Admitted { id: item.id(), known: true })));
+                    drop(answer.send(Ok(Admitted { id: item.id(), ids: item.ids(), known: true })));
                     continue;
                 }
                 Some(Spent::Refused(refusal)) => refusal,
@@ -113,7 +148,7 @@ fn check(shared: &Shared, group: Vec<(Item, AdmissionReply)>) -> Vec<(CheckedIte
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_fixtures::events::{anomaly, signed};
+    use cybermesh_fixtures::events::{anomaly, bundle, signed};
     use cybermesh_keys::sign_statement;
     use cybermesh_proto::consensus::{ItemKind, LogReportStatement, LogState};
     use cybermesh_proto::wire::encode_canonical;
@@ -152,8 +187,23 @@ mod tests {
             put(Submitter::Connection(2), ItemKind::Event, event(2)).unwrap(),
         ];
         let first = node.shared.submissions.try_take().unwrap();
-        let admitted = check(&node.shared, take_group(&node.shared, first));
+        let admitted = check(&node.shared, take_group(&node.shared, first), 1);
         assert_eq!(admitted.len(), others.len(), "the first group must contain all other submitters");
+    }
+
+    #[test]
+    fn group_that_is_split_among_threads_keeps_its_order_and_its_refusals() {
+        let node = TestNode::new();
+        let item = |first: u64| {
+            let events: Vec<_> = (first..first + 200).map(|seq| anomaly(&node.producer, seq)).collect();
+            ItemKind::Event.item(bundle(&node.producer, &events)).unwrap()
+        };
+        let mut items: Vec<_> = (0..8).map(|number| item(1 + 200 * number)).collect();
+        items.insert(6, ItemKind::Event.item(vec![0]).unwrap());
+        assert!(items.iter().map(|item| item.bytes().len()).sum::<usize>() > 3 * PART_BYTES_MIN);
+        let checked: Vec<_> =
+            check_items(&node.shared, &items, 3).into_iter().map(|item| Some(item.ok()?.id())).collect();
+        assert_eq!(checked, Vec::from_iter(items.iter().map(|item| item.identity().ok())));
     }
 
     #[test]
@@ -166,7 +216,7 @@ mod tests {
         }
         let take = |seconds| node.shared.mempool.take(Some(Instant::now() + Duration::from_secs(seconds)));
         let (while_busy, afterwards) = std::thread::scope(|scope| {
-            scope.spawn(|| run(&node.shared));
+            scope.spawn(|| run(&node.shared, 1));
             let first = take(60);
             let while_busy = matches!(take(1), Taken::Item(_));
             drop(first);

@@ -17,10 +17,11 @@ use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_keys::Fast;
-use cybermesh_mempool::{BatchData, Input as BatchInput};
-use cybermesh_proto::BlockId;
-use cybermesh_proto::consensus::{BatchRef, Block};
+use cybermesh_mempool::Input as BatchInput;
+use cybermesh_proto::consensus::{Batch, BatchRef, Block};
+use cybermesh_proto::limits::{BATCH_TRANSACTIONS_MAX, BLOCK_TRANSACTIONS_MAX};
 use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{BlockId, Code};
 use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
 
 use crate::bus_feed::{AppliedBlock, BusFeed};
@@ -41,11 +42,18 @@ pub(crate) struct Applier {
     bus_feed: Arc<BusFeed>,
     /// The block that waits for its batches, or for disk space.
     next: Option<Arc<Block>>,
-    /// The executed block whose result is not written yet. The flag says whether the block had capacity for
-    /// another batch.
-    result: Option<(Arc<Block>, Applied, Vec<DecodedBatch>, bool)>,
+    /// The executed block whose result is not written yet.
+    result: Option<Executed>,
     /// The horizon that pruning has not reached yet.
     horizon: Option<Horizon>,
+}
+
+/// A block with its batches and its result.
+struct Executed {
+    block: Arc<Block>,
+    batches: Vec<Batch>,
+    decoded: Vec<DecodedBatch>,
+    applied: Applied,
 }
 
 impl Applier {
@@ -96,11 +104,13 @@ impl Applier {
         self.next = None;
         let begin = Instant::now();
         match self.execute(&block) {
-            Ok((applied, batches, had_capacity)) => {
+            Ok(executed) => {
                 let duration = begin.elapsed();
                 self.shared.metrics.execute.observe(duration.as_secs_f64());
-                self.shared.consensus.send(Input::Executed(Box::new(execution(&applied)), duration).into());
-                self.result = Some((block, applied, batches, had_capacity));
+                self.shared
+                    .consensus
+                    .send(Input::Executed(Box::new(execution(&executed.applied)), duration).into());
+                self.result = Some(executed);
             }
             Err(reason) => {
                 self.shared.halt(format!("height {} cannot be executed: {reason}", block.header.height))
@@ -120,16 +130,25 @@ impl Applier {
         Some(missing)
     }
 
-    fn execute(&self, block: &Block) -> Result<(Applied, Vec<DecodedBatch>, bool), String> {
+    fn execute(&self, block: &Arc<Block>) -> Result<Executed, String> {
         let newest = self.store.reader().newest();
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
         let batches = block.batches.iter().map(|one| self.batch(one)).collect::<Result<Vec<_>, _>>()?;
-        let bytes: u64 = batches.iter().map(DecodedBatch::bytes).sum();
+        let decoded = batches.iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>();
+        let decoded = decoded.map_err(|refusal| refusal.to_string())?;
+        let applied = apply(&self.store, &self.shared.chain, &Fast, &parent, &block.header, &decoded);
+        let applied = applied.map_err(|error| self.failed_read(&error.into()))?;
+        Ok(Executed { block: Arc::clone(block), batches, decoded, applied })
+    }
+
+    /// Returns whether the block of these batches could have ordered another full batch.
+    fn has_capacity(&self, batches: &[Batch]) -> bool {
         let limits = &self.shared.chain.limits;
-        let had_capacity = bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes);
-        let applied = apply(&self.store, &self.shared.chain, &Fast, &parent, &block.header, &batches);
-        Ok((applied.map_err(|error| self.failed_read(&error.into()))?, batches, had_capacity))
+        let bytes: u64 = batches.iter().map(|batch| batch.header.bytes.get()).sum();
+        let transactions: u64 = batches.iter().map(|batch| batch.header.count.get()).sum();
+        bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes)
+            && transactions <= (BLOCK_TRANSACTIONS_MAX - BATCH_TRANSACTIONS_MAX) as u64
     }
 
     /// Requests a snapshot if a read has met a damaged row, and returns the text of the error.
@@ -140,23 +159,19 @@ impl Applier {
         error.to_string()
     }
 
-    /// Loads a batch from the cache or from disk.
-    fn batch(&self, one: &BatchRef) -> Result<DecodedBatch, String> {
-        let decoded = match self.shared.batch_cache.take(&one.id) {
-            Some(BatchData::Checked(batch)) => DecodedBatch::with_events(batch.batch(), batch.events()),
-            Some(BatchData::Decided(batch)) => DecodedBatch::new(batch.get().clone()),
-            None => {
-                let bytes = self.shared.payload.batch(&one.id).map_err(|error| self.failed_read(&error))?;
-                let bytes = bytes.ok_or("a batch disappeared from the payload store")?;
-                decode_canonical(&bytes).and_then(DecodedBatch::new)
-            }
-        };
-        decoded.map_err(|refusal| refusal.to_string())
+    /// Loads a batch from the cache, whose bundles are decoded already, or from disk.
+    fn batch(&self, one: &BatchRef) -> Result<Batch, String> {
+        if let Some(cached) = self.shared.batch_cache.take(&one.id) {
+            return Ok(cached.batch().clone());
+        }
+        let bytes = self.shared.payload.batch(&one.id).map_err(|error| self.failed_read(&error))?;
+        let bytes = bytes.ok_or("a batch disappeared from the payload store")?;
+        decode_canonical(&bytes).map_err(|refusal| refusal.to_string())
     }
 
     fn commit(&mut self, id: BlockId) {
-        let Some((block, applied, batches, had_capacity)) =
-            self.result.take().filter(|one| one.1.decision.block == id)
+        let Some(Executed { block, batches, decoded, applied }) =
+            self.result.take().filter(|executed| executed.applied.decision.block == id)
         else {
             return self.shared.halt(format!("block {id} cannot be committed, because it was not executed"));
         };
@@ -184,7 +199,7 @@ impl Applier {
         metrics.events.inc_by(applied.items.iter().filter(|item| item.search_keys.is_some()).count() as u64);
         metrics.evicted.inc_by(applied.evicted);
         metrics.left_out.inc_by(applied.left_out);
-        self.bus_feed.push(|| applied_block(&applied, had_capacity));
+        self.bus_feed.push(|| applied_block(&applied, self.has_capacity(&batches)));
         self.shared.status.send_modify(|status| status.applied = height);
         let timed = TimedBlock {
             height,
@@ -192,6 +207,7 @@ impl Applier {
             applied: clock::now(),
             outbound: applied.outbound,
             batches,
+            decoded,
             items: applied.items,
             admitted: Vec::new(),
         };
@@ -211,7 +227,8 @@ impl Applier {
 fn applied_block(applied: &Applied, had_capacity: bool) -> AppliedBlock {
     let height = applied.decision.height;
     let time_us = applied.decision.time_us;
-    let finalized = applied.items.iter().filter(|item| is_final(item.outcome)).map(|item| item.id).collect();
+    let is_listed = |outcome| is_final(outcome) && outcome != Code::EventSeqUsed.number();
+    let finalized = applied.items.iter().filter(|item| is_listed(item.outcome)).map(|item| item.id).collect();
     AppliedBlock { height, time_us, had_capacity, finalized }
 }
 

@@ -1,6 +1,6 @@
 //! The applied blocks that the `apply` thread buffers for the bridge, which gets them once they are certified.
 //!
-//! **Limits**: the feed buffers 32 MiB of item ids. A slow bridge misses the oldest blocks and looks up those outcomes
+//! **Limits**: the feed buffers 32 MiB of ids. A slow bridge misses the oldest blocks and looks up those outcomes
 //! instead.
 
 use std::collections::VecDeque;
@@ -22,7 +22,8 @@ pub struct AppliedBlock {
     pub time_us: TimeUs,
     /// Whether the block had capacity for another full batch.
     pub had_capacity: bool,
-    /// The items that got their final outcome in this block.
+    /// The transactions that got a final outcome in this block, except `event.seq_used`. The bridge must find out whether
+    /// such an event was decided earlier, or whether its number is closed.
     pub finalized: Vec<ItemId>,
 }
 

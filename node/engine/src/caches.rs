@@ -157,7 +157,7 @@ struct CachedBatches {
 
 /// Estimates the memory of a batch, which contains its items twice: alone, and within the encoded batch.
 fn size(batch: &BatchData) -> usize {
-    2 * batch.bytes().len() + DECODED_BYTES * batch.batch().items.len()
+    2 * batch.bytes().len() + DECODED_BYTES * batch.batch().header.count.get() as usize
 }
 
 impl BatchCache {

@@ -29,6 +29,7 @@ use cybermesh_state::{RecordFile, StateError};
 
 use crate::committees::validator_index;
 use crate::handle::{CertifiedHead, NodeState, Rebuild};
+use crate::load::LoadMeter;
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, ConsensusMsg, PayloadWrite, WorkerTask};
 use crate::readiness::Readiness;
@@ -65,6 +66,9 @@ pub(crate) struct ConsensusTask {
     gossip_limiter: GossipLimiter,
     surplus: Surplus,
     readiness: Readiness,
+    load: LoadMeter,
+    /// The pace by which the mempool packs its batches.
+    pace: Duration,
     /// The time at which the validators of the previous epoch lose their links.
     grace_ends: Option<Instant>,
     /// Whether those validators may link because this node fetches records.
@@ -83,6 +87,7 @@ impl ConsensusTask {
         on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,
     ) -> Self {
         Self {
+            load: LoadMeter::new(shared.metrics.events.get()),
             shared,
             core,
             file,
@@ -97,6 +102,7 @@ impl ConsensusTask {
             gossip_limiter: GossipLimiter::default(),
             surplus: Surplus::default(),
             readiness: Readiness::default(),
+            pace: Duration::ZERO,
             grace_ends: None,
             is_fetching: false,
             requests: 0,
@@ -131,6 +137,10 @@ impl ConsensusTask {
             if !paused && let Some(record) = self.record.take() {
                 self.persist(record);
                 burst_began = Instant::now();
+                continue;
+            }
+            if let Some(load) = self.load.measure(self.shared.metrics.events.get()) {
+                self.step(Input::Load(load));
                 continue;
             }
             self.update_status();
@@ -193,6 +203,11 @@ impl ConsensusTask {
         }
         let effects = self.core.step(input);
         self.perform_all(effects);
+        let pace = self.core.pace();
+        if std::mem::replace(&mut self.pace, pace) != pace {
+            self.shared.metrics.pace.set(pace.as_secs_f64());
+            self.shared.mempool.send_quietly(BatchInput::Pace(pace).into());
+        }
     }
 
     fn perform_all(&mut self, effects: Vec<Effect>) {
@@ -215,11 +230,12 @@ impl ConsensusTask {
             Effect::Schedule(timer, after) => self.timers.start(timer, after),
             Effect::Store(block) => shared.payload_writer.send(PayloadWrite::Block(block)),
             Effect::Fetch(block, peer) => shared.mempool.send(BatchInput::Fetch(block, peer).into()),
-            Effect::Forget(blocks) => shared.mempool.send(BatchInput::Forget(blocks).into()),
+            // The mempool reads these two messages before its next action. The execution of a decided block wakes it.
+            Effect::Forget(blocks) => shared.mempool.send_quietly(BatchInput::Forget(blocks).into()),
+            Effect::Decide(block) => shared.mempool.send_quietly(BatchInput::Decided(block).into()),
             Effect::Build(Build { epoch, view, height, anchor, exclude }) => {
                 shared.mempool.send(BatchInput::Build { epoch, view, height, anchor, exclude }.into());
             }
-            Effect::Decide(block) => shared.mempool.send(BatchInput::Decided(block).into()),
             Effect::Execute(block) => {
                 self.executing = Some(block.header.id());
                 shared.apply.send(ApplyMsg::Execute(block));

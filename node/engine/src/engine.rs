@@ -55,7 +55,7 @@ pub struct EngineParts {
     pub disk: DiskProbe,
     /// The network through which the engine reaches its peers.
     pub network: Arc<dyn Network>,
-    /// The number of worker threads. Use 1 if several nodes share a machine.
+    /// The number of worker threads, and of the threads that check a large group of submissions. Use 1 if several nodes share a machine.
     pub workers: usize,
     /// The registry for the metrics of the engine.
     pub metrics: prometheus::Registry,
@@ -71,7 +71,7 @@ pub struct Engine {
 impl Engine {
     /// Recovers from the stores and starts the threads.
     pub fn start(mut parts: EngineParts) -> Result<Self, EngineError> {
-        let key = parts.signer.bundle().key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
+        let key = parts.signer.key_list().key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
         let key = Fixed(key.ok_or_else(|| EngineError::Start("the signer has no Ed25519 key".into()))?);
         let metrics = Metrics::new(&parts.metrics)?;
         let reader = parts.state.reader().clone();
@@ -125,7 +125,8 @@ impl Engine {
             engine.spawn("worker", verifier::run_worker)?;
         }
         engine.spawn("snapshots", verifier::run_snapshots)?;
-        engine.spawn("admission", admission::run)?;
+        let workers = parts.workers;
+        engine.spawn("admission", move |shared| admission::run(shared, workers))?;
         engine.spawn("consensus", move |_| consensus.run(effects))?;
         Ok(engine)
     }

@@ -65,7 +65,7 @@ pub struct Status {
     pub applied: Height,
     /// The newest certified height.
     pub certified: Height,
-    /// The number of admitted items without a final outcome.
+    /// The number of admitted events and other items without a final outcome.
     pub waiting: u64,
     /// The network keys of the connected peers.
     pub linked: Vec<[u8; 32]>,
@@ -147,29 +147,35 @@ impl Rebuild {
 }
 
 /// The confirmation that an item passed all admission checks, and that this node will try to get it decided.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Admitted {
-    /// The id under which the outcome of the item can be looked up.
+    /// The id of the item. A bundle of several events has no outcome under this id.
     pub id: ItemId,
-    /// Whether the item was already admitted or decided.
+    /// The ids that get outcomes: those of a bundle's events in their order, or else `id`.
+    pub ids: Vec<ItemId>,
+    /// Whether the item was already admitted, or all of `ids` are decided. A new bundle may repeat decided events. Its
+    /// block gives them `event.seq_used`, and the state has their first outcome.
     pub known: bool,
 }
 
-/// An admitted item that this node dropped without an outcome. The item may be submitted again to any node.
+/// An admitted item that this node dropped before all its outcomes were final. The item may be submitted again to any
+/// node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Dropped {
-    /// The id of the item.
+    /// The id of the item, as in [`Admitted`].
     pub id: ItemId,
+    /// Those of [`Admitted::ids`] to which the item has given no final outcome. The other outcomes are sent earlier.
+    pub ids: Vec<ItemId>,
     /// The reason why the item was dropped.
     pub reason: Refusal,
 }
 
-/// The outcomes of the items of an applied block.
+/// The outcomes of the transactions of an applied block.
 #[derive(Debug)]
 pub struct BlockOutcomes {
     /// The height of the block.
     pub height: Height,
-    /// The first final outcome of each item in the block.
+    /// The first final outcome of each event and each other item in the block.
     pub outcomes: BTreeMap<ItemId, u16>,
 }
 

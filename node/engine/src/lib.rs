@@ -51,6 +51,7 @@ mod error;
 mod finality;
 mod handle;
 mod heartbeats;
+mod load;
 mod mailbox;
 mod mempool;
 mod messages;

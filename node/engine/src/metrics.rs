@@ -27,6 +27,7 @@ pub(crate) struct Metrics {
     pub(crate) pins: IntGauge,
     pub(crate) finality: Histogram,
     pub(crate) oldest_waiting: Gauge,
+    pub(crate) pace: Gauge,
     pub(crate) record_sync: Histogram,
     pub(crate) payload_sync: Histogram,
     pub(crate) state_sync: Histogram,
@@ -64,6 +65,7 @@ impl Metrics {
         let finality = HistogramOpts::from(finality).buckets(FINALITY_SECONDS.to_vec());
         let oldest =
             options("oldest_waiting_seconds", "Age of the oldest item in the mempool, or 0 without items");
+        let pace = options("pace_seconds", "Time that this node leaves between blocks; grows with the load");
         Ok(Self {
             applied: gauge("applied_height", "Newest applied height")?,
             certified: gauge("certified_height", "Newest certified height")?,
@@ -74,6 +76,7 @@ impl Metrics {
             pins: gauge("snapshot_pins", "Versions of the state that are kept for joining peers")?,
             finality: register(registry, Histogram::with_opts(finality))?,
             oldest_waiting: register(registry, Gauge::with_opts(oldest))?,
+            pace: register(registry, Gauge::with_opts(pace))?,
             record_sync: seconds("record_sync", "Time to write and sync the safety record")?,
             payload_sync: seconds("payload_sync", "Time to write and sync blocks and batches")?,
             state_sync: seconds("state_sync", "Time to write and sync the result of a block")?,

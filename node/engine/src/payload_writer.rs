@@ -19,7 +19,8 @@ use crate::shared::Shared;
 /// A write stops growing at 16 MiB, the batches of one full block, which bounds the delay of the waiting
 /// threads.
 const WRITE_BYTES: usize = 16 * 1024 * 1024;
-/// A write is held back for at most 50 ms, which covers the pace of a busy chain.
+/// A write is held back for at most 50 ms, which covers the shorter paces. At a longer pace, the early write of large
+/// batches shortens the write for which the vote waits.
 const DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The contents of the next write.

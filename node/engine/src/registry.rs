@@ -46,7 +46,7 @@ impl Registry for StateRegistry<'_> {
                 tenant: known.tenant.as_str().into(),
                 types: known.terms.types,
                 demand: known.terms.demand,
-                bundle: Arc::new(known.bundle),
+                key_list: Arc::new(known.key_list),
             })
         });
         self.shared.keys.insert(*kid, reg, (known.clone(), end));
@@ -85,7 +85,7 @@ mod tests {
     fn key_read_below_the_newest_height_is_not_cached_after_start() {
         let mut node = TestNode::new();
         node.apply_first(&Arc::default());
-        let (keys, kid) = (KeyCache::new(&node.shared.state), node.producer.bundle().kid());
+        let (keys, kid) = (KeyCache::new(&node.shared.state), node.producer.key_list().kid());
         let [before, newest] = [0, 1].map(Height::new);
         // The newest height may have registered the key.
         keys.insert(kid, before, (None, None));

@@ -106,7 +106,7 @@ impl Shared {
         let published =
             Published::new(parts.has_bridge, parts.key, Arc::clone(&committees), Arc::clone(&parts.network));
         Self {
-            chain: Chain::new(&parts.genesis),
+            chain: Chain::new(&parts.genesis).with_threads(hashing_threads()),
             rules: Rules::new(&parts.genesis),
             genesis: parts.genesis,
             signer: parts.signer,
@@ -252,4 +252,9 @@ impl Shared {
         let decoded = cybermesh_proto::wire::decode_canonical(&bytes);
         decoded.map_err(|refusal| self.halt(format!("a stored block is invalid: {refusal}"))).ok()
     }
+}
+
+/// Returns the number of threads that hash a large block: half of the cores, because the others verify the next block.
+fn hashing_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2)
 }

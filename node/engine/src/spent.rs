@@ -3,7 +3,8 @@
 //! Any client that reads a decided item can submit it again, without limit. The mempool remembers only the
 //! newest decided items, so each copy would take space in a batch and on every disk. But the state records
 //! the value that an item spends: the sequence number of an event, the id of a governance transaction, or the
-//! attempt of a redrive. An item is not admitted if that value is spent.
+//! attempt of a redrive. An item is not admitted if that value is spent. A bundle is admitted if one of its events can
+//! have an effect.
 //!
 //! Some outcomes spend no value. An item with such an outcome is admitted again only when it can get a
 //! different outcome. The events of agents spend no value at all, so they get the executor's own check.
@@ -21,6 +22,7 @@ use cybermesh_executor::window::{SPAN, is_used, moves_at_once};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::CheckedItem;
 use cybermesh_proto::consensus::Item;
+use cybermesh_proto::event::Bundle;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
 use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId, Kid, Refusal};
@@ -32,14 +34,14 @@ use crate::clock;
 pub(crate) enum Spent {
     /// The item can have an effect.
     No,
-    /// The item was decided, and its outcome can be looked up by its id.
+    /// All transactions of the item are decided, and their outcomes can be looked up by their ids.
     Decided,
     /// The item can have no effect and has no stored outcome. Another item may have used its sequence number,
     /// or its outcome was pruned.
     Refused(Refusal),
 }
 
-/// The unused sequence numbers at the end of each stream's window, so that a group of events reads a stream once.
+/// The unused sequence numbers at the end of each stream's window, so that a group of bundles reads a stream once.
 pub(crate) type FreshSeqs = BTreeMap<(Kid, u32), Range<u64>>;
 
 /// Checks an item with valid signatures against the state.
@@ -59,10 +61,19 @@ pub(crate) fn check(
         None => outcome(state, item, fresh)?,
     };
     let Some(code) = code else { return Ok(Spent::No) };
-    if state.has_final_outcome(&item.id())? {
-        return Ok(Spent::Decided);
+    for (id, index) in item.ids().iter().zip(0..=u8::MAX) {
+        if !state.has_final_outcome(id)? {
+            return Ok(Spent::Refused(item.blame(Refusal::new(code, explain(code, item, index)), index)));
+        }
     }
-    let note = match (code, item.position()) {
+    Ok(Spent::Decided)
+}
+
+/// Explains why the transaction at `index` of an item can have no effect.
+fn explain(code: Code, item: &CheckedItem, index: u8) -> String {
+    let signed = item.item().bundle().and_then(|bundle| bundle.events().get(usize::from(index)));
+    match (code, signed.map(|signed| signed.event())) {
+        _ if item.agent_event().is_some() => code.meaning().into(),
         (Code::EventBeyondSpan, _) => {
             "the event was already ordered once, and is still beyond the window of its stream".into()
         }
@@ -70,15 +81,13 @@ pub(crate) fn check(
         (Code::RedriveRootUnknown | Code::AuthzDenyTenant, _) => {
             "the redrive was already ordered once, and would fail again".into()
         }
-        (_, Some(slot)) => format!(
+        (_, Some(event)) => format!(
             "seq {} of stream {} is used or closed, and no outcome of this event is kept; if the event is new, sign it again \
              with an unused seq",
-            slot.seq, slot.stream
+            event.seq, event.stream
         ),
-        _ if item.agent_event().is_some() => code.meaning().into(),
         (_, None) => format!("{} would have no effect, and no outcome of it is kept", item.id()),
-    };
-    Ok(Spent::Refused(Refusal::new(code, note)))
+    }
 }
 
 /// Returns the outcome that the item would get, or `None` if the item can have an effect.
@@ -88,7 +97,10 @@ fn outcome(
     fresh: &mut FreshSeqs,
 ) -> Result<Option<Code>, StateError> {
     Ok(match item.item() {
-        Item::Event(_) => event_outcome(state, item, fresh)?,
+        Item::Event(bytes) => {
+            let Ok(bundle) = bytes.bundle() else { return Ok(None) };
+            bundle_outcome(state, bundle, fresh)?
+        }
         Item::Governance(bytes) => {
             let Ok(signed) = SignedGovernance::decode(bytes.as_slice()) else { return Ok(None) };
             let until = signed.transaction().valid_until_height;
@@ -127,35 +139,43 @@ fn tenant_of(state: &StateReader, kid: &Kid) -> Result<Option<String>, StateErro
     Ok(key.map(|key| key.tenant.as_str().to_owned()))
 }
 
-/// Returns the outcome of an event that cannot use its sequence number.
-fn event_outcome(
+/// Returns the reason why no event of a bundle can use its sequence number.
+fn bundle_outcome(
     state: &StateReader,
-    item: &CheckedItem,
+    bundle: &Bundle,
     fresh: &mut FreshSeqs,
 ) -> Result<Option<Code>, StateError> {
-    let Some(slot) = item.position() else { return Ok(None) };
-    if fresh.get(&(slot.producer, slot.stream)).is_some_and(|seqs| seqs.contains(&slot.seq)) {
+    let (kid, first) = (bundle.seal().producer(), bundle.first().event());
+    let number = first.stream;
+    if fresh.get(&(kid, number)).is_some_and(|seqs| seqs.contains(&first.seq)) {
         return Ok(None);
     }
-    let Some(tenant) = tenant_of(state, &slot.producer)? else { return Ok(None) };
-    let producer = ProducerId { tenant: &tenant, kid: slot.producer };
-    let Some(stream) = read::<Stream>(state, &keys::stream(producer, slot.stream))? else {
+    // The check of the bundle has compared this tenant with that of the key.
+    let producer = ProducerId { tenant: &first.tenant, kid };
+    let Some(stream) = read::<Stream>(state, &keys::stream(producer, number))? else {
         let conduct = read::<Conduct>(state, &keys::conduct(producer))?;
         let is_full = conduct.is_some_and(|conduct| conduct.streams >= STREAMS_MAX);
         // The second read detects a block that created this stream after the first read.
-        let is_refused = is_full && read::<Stream>(state, &keys::stream(producer, slot.stream))?.is_none();
+        let is_refused = is_full && read::<Stream>(state, &keys::stream(producer, number))?.is_none();
         return Ok(is_refused.then_some(Code::EventTooManyStreams));
     };
     let seqs = stream.top.saturating_add(1).max(stream.low)..stream.low.saturating_add(SPAN);
-    fresh.insert((slot.producer, slot.stream), seqs.clone());
-    if slot.seq >= seqs.end {
-        let is_early = time_ms(state, state.newest().height)? < next_try_ms(state, &item.id(), &stream)?;
-        let bitmap = |chunk| read(state, &keys::chunk(producer, slot.stream, chunk));
-        let must_wait = is_early && !moves_at_once(&stream, slot.seq, bitmap)?;
-        return Ok(must_wait.then_some(Code::EventBeyondSpan));
+    fresh.insert((kid, number), seqs.clone());
+    for signed in bundle.events() {
+        let seq = signed.event().seq;
+        // The first event beyond the window decides for the later ones.
+        if seq >= seqs.end {
+            let is_early =
+                time_ms(state, state.newest().height)? < next_try_ms(state, &signed.id(), &stream)?;
+            let bitmap = |chunk| read(state, &keys::chunk(producer, number, chunk));
+            let must_wait = is_early && !moves_at_once(&stream, seq, bitmap)?;
+            return Ok(must_wait.then_some(Code::EventBeyondSpan));
+        }
+        if seq >= seqs.start || (seq >= stream.low && !is_used(state, producer, number, seq)?) {
+            return Ok(None);
+        }
     }
-    let used = slot.seq < seqs.start && is_used(state, producer, slot.stream, slot.seq)?;
-    Ok(used.then_some(Code::EventSeqUsed))
+    Ok(Some(Code::EventSeqUsed))
 }
 
 /// Returns the chain time from which an event beyond the window is admitted.
@@ -204,7 +224,7 @@ mod tests {
     use std::sync::Arc;
 
     use cybermesh_executor::tree::TreeView as _;
-    use cybermesh_fixtures::events::{anomaly, signed, signed_redrive};
+    use cybermesh_fixtures::events::{anomaly, bundle, signed, signed_redrive};
     use cybermesh_keys::Signer as _;
     use cybermesh_proto::consensus::ItemKind;
     use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
@@ -271,10 +291,44 @@ mod tests {
         assert_eq!(answer(&node, event(&node, 0, SPAN + 1)), "admitted");
     }
 
+    fn bundle_of(node: &TestNode, seqs: std::ops::RangeInclusive<u64>) -> Item {
+        let events: Vec<_> = seqs.map(|seq| anomaly(&node.producer, seq)).collect();
+        ItemKind::Event.item(bundle(&node.producer, &events)).unwrap()
+    }
+
+    #[test]
+    fn bundle_is_admitted_only_with_an_unused_number() {
+        let mut node = TestNode::new();
+        let decided = [1..=3, 4..=5, 7..=9].map(|seqs| bundle_of(&node, seqs));
+        decide(&mut node, &decided);
+        let answers = [1..=3, 2..=5, 4..=8, 8..=10].map(|seqs| answer(&node, bundle_of(&node, seqs)));
+        assert_eq!(answers, ["known", "known", "admitted", "admitted"]);
+
+        let mut events = [1, 2, 3].map(|seq| anomaly(&node.producer, seq));
+        events[1].severity_id = 1;
+        let item = checked(&node, ItemKind::Event.item(bundle(&node.producer, &events)).unwrap());
+        let (state, chain) = (&node.shared.state, node.shared.genesis.chain());
+        let Spent::Refused(refusal) = check(state, chain, &item, &mut FreshSeqs::default()).unwrap() else {
+            panic!("another event has used number 2")
+        };
+        assert_eq!((refusal.code, refusal.event), (Code::EventSeqUsed, Some(1)));
+        assert!(refusal.note.starts_with("event 2 of 3: seq 2 of stream 0 is used"), "{refusal}");
+    }
+
+    #[test]
+    fn bundle_that_was_ordered_beyond_the_window_waits_however_it_is_bundled_again() {
+        let mut node = TestNode::new();
+        let decided = [bundle_of(&node, SPAN - 1..=SPAN + 2)];
+        decide(&mut node, &decided);
+        let bundles = [SPAN - 1..=SPAN + 2, SPAN + 1..=SPAN + 9, SPAN - 2..=SPAN + 2];
+        let answers = bundles.map(|seqs| answer(&node, bundle_of(&node, seqs)));
+        assert_eq!(answers, ["event.beyond_span", "event.beyond_span", "admitted"]);
+    }
+
     fn redrive(node: &TestNode, tenant: &str, attempt: u32, height: u64) -> Item {
         let redrive = Redrive {
             chain: node.shared.genesis.chain().0.as_bytes().to_vec(),
-            operator: node.service.bundle().kid().0.as_bytes().to_vec(),
+            operator: node.service.key_list().kid().0.as_bytes().to_vec(),
             origin: signed(&Event { tenant: tenant.into(), ..anomaly(&node.producer, 1) }, &node.producer),
             attempt,
             migration: None,
@@ -286,7 +340,7 @@ mod tests {
     #[test]
     fn operator_learns_nothing_about_the_redrives_of_another_tenant() {
         let mut node = TestNode::new();
-        let (state, kid) = (node.shared.state.clone(), node.producer.bundle().kid());
+        let (state, kid) = (node.shared.state.clone(), node.producer.key_list().kid());
         let done = encode_canonical(&Redriven { attempts: 1, applied: 1 });
         let tenants = ["acme", "globex"];
         let row = |tenant| (keys::redriven(ProducerId { tenant, kid }, 0, 1), Some(done.clone()));

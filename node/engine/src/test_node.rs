@@ -74,10 +74,10 @@ impl TestNode {
         let members = cluster::members("test", 4);
         let producer = NamedSigner::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
         let service = NamedSigner::validator("service");
-        let keys = [(producer.bundle(), "detector"), (service.bundle(), "service")];
+        let keys = [(producer.key_list(), "detector"), (service.key_list(), "service")];
         let mut genesis = cluster::genesis(&members, Scheme::Hybrid, &keys);
         let mut registry = genesis.registry.to_vec();
-        let key = registry.iter_mut().find(|key| key.bundle == *service.bundle()).unwrap();
+        let key = registry.iter_mut().find(|key| key.key_list == *service.key_list()).unwrap();
         (key.role, key.types) = (Role::Service, List::default());
         genesis.registry = List::new(registry).unwrap();
         let genesis = Arc::new(TrustedGenesis::from_local(genesis, &Fast).unwrap());
@@ -131,7 +131,7 @@ impl TestNode {
             epoch: committee.epoch,
             batch_seq: BatchSeq::new(number),
             reg: Height::ZERO,
-            count: Count::new(items.len() as u64),
+            count: Batch::transaction_count(&items),
             bytes: Batch::item_bytes(&items),
             root: Batch::root(&items),
         };

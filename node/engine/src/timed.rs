@@ -7,11 +7,15 @@ use std::sync::Arc;
 
 use cybermesh_executor::applied::{DecidedItem, OutboundBody, OutboundRow};
 use cybermesh_executor::block::DecodedBatch;
+use cybermesh_proto::consensus::Batch;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Code, Height, TimeUs, ValidatorIndex};
 use prometheus::IntCounter;
 
 use crate::mailbox::{ITEM_COST, Mailbox, Taken};
+
+/// A transaction counts at least 1 KiB, for its decoded fields and its result.
+const TRANSACTION_BYTES_MIN: usize = 1024;
 
 /// An applied block, which may not be certified yet. All times are of the wall clock.
 #[derive(Default)]
@@ -24,35 +28,37 @@ pub struct TimedBlock {
     pub applied: TimeUs,
     /// The outbound records, in the order in which the executor made them.
     pub outbound: Vec<OutboundRow>,
-    pub(crate) batches: Vec<DecodedBatch>,
+    pub(crate) batches: Vec<Batch>,
+    pub(crate) decoded: Vec<DecodedBatch>,
+    /// The result of each transaction.
     pub(crate) items: Vec<DecidedItem>,
-    /// The admission time of each item.
+    /// The admission time of each transaction.
     pub(crate) admitted: Vec<Option<TimeUs>>,
 }
 
 /// An event of a block, or the event of a redrive.
 #[derive(Clone, Copy)]
 pub struct TimedEvent<'a> {
-    /// The index of the item in its block.
+    /// The index of the transaction in its block.
     pub index: u32,
     /// The event.
     pub signed: &'a SignedEvent,
-    /// The outcome of the item.
+    /// The outcome of the transaction.
     pub outcome: Code,
-    /// The author of the item's batch.
+    /// The author of the event's batch.
     pub author: ValidatorIndex,
-    /// The time at which this node admitted the event, if it did so and the outcome is the event's first final one.
+    /// The time at which this node admitted the event's bundle, if it did so and the outcome is the event's first final one.
     pub admitted: Option<TimeUs>,
 }
 
 impl TimedBlock {
     /// Returns the events in the order of the block, including duplicates and the events of agents.
     pub fn events(&self) -> impl Iterator<Item = TimedEvent<'_>> {
-        let items = self.batches.iter().flat_map(|batch| batch.items.iter().map(|item| (batch.author, item)));
+        let events = self.decoded.iter().flat_map(|batch| batch.events().map(|event| (batch.author, event)));
         let results = self.items.iter().zip(&self.admitted);
-        (0..).zip(items).zip(results).filter_map(|((index, (author, item)), (decided, &admitted))| {
+        (0..).zip(events).zip(results).filter_map(|((index, (author, event)), (decided, &admitted))| {
             let outcome = Code::from_number(decided.outcome)?;
-            Some(TimedEvent { index, signed: item.event()?, outcome, author, admitted })
+            Some(TimedEvent { index, signed: event?, outcome, author, admitted })
         })
     }
 }
@@ -68,12 +74,12 @@ impl TimedBlocks {
 
     /// Queues a block, unless it is empty or the queue is full.
     pub(crate) fn offer(&self, block: TimedBlock) {
-        let items = block.batches.iter().map(|batch| batch.bytes() as usize);
+        let items = block.batches.iter().map(|batch| batch.header.bytes.get() as usize);
         let records = block.outbound.iter().map(|row| match &row.body {
             OutboundBody::Inline(leaf) => leaf.len(),
             OutboundBody::Item { .. } => 0,
         });
-        let bytes = items.chain(records).sum();
+        let bytes = items.chain(records).sum::<usize>().max(block.items.len() * TRANSACTION_BYTES_MIN);
         if bytes > 0 {
             self.0.offer((), bytes, block);
         }

@@ -28,13 +28,16 @@ fn admission_refuses_the_agent_events_that_a_block_would_refuse() {
     runtime.block_on(async {
         let [ticket, agent, late] = ["ticket", "agent", "late"].map(NamedSigner::validator);
         let (genesis, now_ms) = (&cluster.genesis, now().get() / 1000);
-        decided(&cluster, cluster.govern(issue_ticket(ticket.bundle(), "acme", 1, 2 * now_ms, false)).await)
-            .await;
+        decided(
+            &cluster,
+            cluster.govern(issue_ticket(ticket.key_list(), "acme", 1, 2 * now_ms, false)).await,
+        )
+        .await;
         let enrol =
-            |key, path| signed(&enrolment(genesis, ticket.bundle().kid(), key, path, &[], now_ms), &ticket);
+            |key, path| signed(&enrolment(genesis, ticket.key_list().kid(), key, path, &[], now_ms), &ticket);
         let acknowledge = |at_ms| {
             let statement = enforcement(Height::new(1));
-            signed(&acknowledgement(genesis, agent.bundle().kid(), "acme/a", &statement, at_ms), &agent)
+            signed(&acknowledgement(genesis, agent.key_list().kid(), "acme/a", &statement, at_ms), &agent)
         };
         let submit = async |bytes| {
             let admitted = cluster.node(0).handle().submit(Submitter::Bus, ItemKind::Event, bytes).await;

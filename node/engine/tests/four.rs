@@ -6,6 +6,7 @@ use cybermesh_fixtures::events;
 use cybermesh_proto::consensus::{AttestationStatement, Decision, ItemKind};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::{Code, Height, TimeUs};
 
@@ -96,6 +97,39 @@ fn resubmitted_decided_items_are_known_and_not_ordered_again() {
         assert_ne!(another, events[0]);
         let refused = engine.submit(other_client, ItemKind::Event, another).await.unwrap_err();
         assert_eq!(refused.code, Code::EventSeqUsed, "the sequence number is already used");
+    });
+}
+
+#[test]
+fn each_event_of_overlapping_bundles_gets_its_outcome_and_takes_effect_once() {
+    run(async |cluster| {
+        let event =
+            |seq| Event { created_at_ms: now().get() / 1000, ..events::anomaly(&cluster.producer, seq) };
+        let all: Vec<_> = (1..=9).map(event).collect();
+        let engine = cluster.node(3).handle();
+        let mut blocks = engine.outcomes();
+        let mut submit = async |bundled: &[Event]| {
+            let bundle = events::bundle(&cluster.producer, bundled);
+            let admitted = engine.submit(CLIENT, ItemKind::Event, bundle).await.unwrap();
+            if admitted.known {
+                return Vec::new();
+            }
+            loop {
+                let block = blocks.recv().await.unwrap();
+                let outcomes =
+                    admitted.ids.iter().filter_map(|id| Code::from_number(*block.outcomes.get(id)?));
+                let outcomes: Vec<_> = outcomes.collect();
+                if !outcomes.is_empty() {
+                    return outcomes;
+                }
+            }
+        };
+        let (applied, used) = (Code::EventApplied, Code::EventSeqUsed);
+        assert_eq!(submit(&all[..6]).await, [applied; 6]);
+        assert_eq!(submit(&all[4..]).await, [used, used, applied, applied, applied]);
+        assert!(submit(&all).await.is_empty(), "all events are known");
+        let metrics = || prometheus::TextEncoder::new().encode_to_string(&cluster.metrics.gather()).unwrap();
+        cluster.poll_until(|| metrics().contains("cybermesh_engine_finality_seconds_count 9\n")).await;
     });
 }
 

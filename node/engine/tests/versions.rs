@@ -31,7 +31,7 @@ async fn node_that_restarts_alone_ahead_of_its_certificate_serves_proofs_and_a_s
     let head = cluster.head(3, 0);
     assert_eq!(head.decision().height, certified);
 
-    let key = keys::stream(ProducerId { tenant: "acme", kid: cluster.producer.bundle().kid() }, 0);
+    let key = keys::stream(ProducerId { tenant: "acme", kid: cluster.producer.key_list().kid() }, 0);
     let version = node.state.at(certified).unwrap();
     let value = version.get(&key).unwrap().unwrap();
     assert_ne!(node.state.get(&key).unwrap().unwrap(), value, "the second event has changed the row");

@@ -15,7 +15,7 @@ use subtle::ConstantTimeEq as _;
 
 use crate::{Failure, files};
 
-/// The largest credential file. A system's whole bundle of authorities takes a quarter of this size.
+/// The largest credential file. A system's whole list of authorities takes a quarter of this size.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Returns a configuration that trusts the authorities in `ca`, or else the system's authorities. `identity` names the

@@ -55,7 +55,7 @@ impl Problem {
 
     /// Returns the problem document.
     pub fn document(&self) -> serde_json::Value {
-        let (status, Refusal { code, note, .. }) = (self.status(), &self.refusal);
+        let (status, Refusal { code, note, event, .. }) = (self.status(), &self.refusal);
         json!(ProblemDocument {
             r#type: format!("urn:cybermesh:code:{}", code.name()),
             title: code.meaning(),
@@ -64,6 +64,7 @@ impl Problem {
             code: code.name(),
             number: code.number(),
             remedy: code.remedy(),
+            event: *event,
         })
     }
 }

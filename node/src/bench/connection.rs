@@ -1,4 +1,4 @@
-//! One benchmark connection: sends events on schedule and records the replies.
+//! One benchmark connection: sends bundles on schedule and records the replies.
 
 use std::time::Duration;
 
@@ -9,41 +9,36 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Stats;
+use super::schedule::ScheduledBundle;
 
-/// Interval between checks for due events. The interval is small compared with any latency, yet costs little
+/// Interval between checks for due bundles. The interval is small compared with any latency, yet costs little
 /// CPU.
 const SEND_INTERVAL: Duration = Duration::from_millis(2);
-/// A request is sent once it contains this many bytes of events.
+/// A request is sent once it contains this many bytes of bundles.
 const MESSAGE_BYTES: usize = 1024 * 1024;
 /// Capacity of the request queue. When the queue is full, the sender waits, and the wait counts as latency.
 const QUEUED_MESSAGES_MAX: usize = 4;
 
-/// An event and its send time, relative to the start of the round.
-pub(super) struct ScheduledEvent {
-    pub(super) at: Duration,
-    pub(super) event: Vec<u8>,
-}
-
-/// Sends all events on schedule. The function returns when every event has an outcome, or `timeout` after the
+/// Sends all bundles on schedule. The function returns when every event has an outcome, or `timeout` after the
 /// last scheduled time.
 pub(super) async fn run(
     client: &mut Client,
-    events: Vec<ScheduledEvent>,
+    mut bundles: Vec<ScheduledBundle>,
     start: Instant,
     timeout: Duration,
     mut stats: Stats,
 ) -> Result<Stats, ClientError> {
-    let schedule: Vec<_> = events.iter().map(|due| due.at).collect();
-    let until = start + schedule.last().copied().unwrap_or_default() + timeout;
+    let schedule: Vec<_> = bundles.iter_mut().map(|bundle| std::mem::take(&mut bundle.events_at)).collect();
+    let until = start + bundles.last().map_or(Duration::ZERO, |last| last.at) + timeout;
     let (messages, stream) = mpsc::channel(QUEUED_MESSAGES_MAX);
     let name = client.name().to_owned();
     let failed = |status: tonic::Status| ClientError::from_status(&name, &status);
-    let sending = tokio::spawn(send(events, start, messages));
+    let sending = tokio::spawn(send(bundles, start, messages));
     let mut answers = client.raw().load(ReceiverStream::new(stream)).await.map_err(failed)?.into_inner();
-    let sent = u64::try_from(schedule.len()).unwrap_or(u64::MAX);
-    let scheduled_at = |number| {
+    let sent = schedule.iter().map(|events| events.len() as u64).sum();
+    let scheduled_at = |number: u64| {
         let index = usize::try_from(number).ok();
-        index.and_then(|index| schedule.get(index)).copied().unwrap_or_default()
+        index.and_then(|index| schedule.get(index)).map(Vec::as_slice).unwrap_or_default()
     };
     // The node closes the stream once all events are certified.
     while let Ok(answer) = timeout_at(until, answers.message()).await {
@@ -55,26 +50,26 @@ pub(super) async fn run(
     Ok(stats)
 }
 
-async fn send(events: Vec<ScheduledEvent>, start: Instant, messages: mpsc::Sender<pb::LoadRequest>) {
+async fn send(bundles: Vec<ScheduledBundle>, start: Instant, messages: mpsc::Sender<pb::LoadRequest>) {
     let mut ticker = interval_at(start, SEND_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut events = events.into_iter().peekable();
-    while events.peek().is_some() {
+    let mut bundles = bundles.into_iter().peekable();
+    while bundles.peek().is_some() {
         ticker.tick().await;
         let now = start.elapsed();
         loop {
             let mut due = Vec::new();
             let mut bytes = 0;
             while bytes < MESSAGE_BYTES
-                && let Some(next) = events.next_if(|next| next.at <= now)
+                && let Some(next) = bundles.next_if(|next| next.at <= now)
             {
-                bytes += next.event.len();
-                due.push(next.event);
+                bytes += next.bytes.len();
+                due.push(next.bytes);
             }
             if due.is_empty() {
                 break;
             }
-            if messages.send(pb::LoadRequest { events: due }).await.is_err() {
+            if messages.send(pb::LoadRequest { bundles: due }).await.is_err() {
                 return;
             }
         }

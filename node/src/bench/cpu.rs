@@ -1,7 +1,7 @@
 //! Measures CPU time through Linux's `/proc`: for each process, for each thread name, and for signature
 //! verification alone.
 //!
-//! Every replica verifies every event, so the cost of verification is an upper bound for the throughput of a
+//! Every replica verifies every bundle, so the cost of verification is an upper bound for the throughput of a
 //! cluster.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use cybermesh_keys::{Fast, Signer as _};
-use cybermesh_proto::event::{Demand, SignedEvent, Signer, verify_batch};
+use cybermesh_proto::event::{Bundle, Demand, Signer, verify_batch};
 
 use crate::produce::Producer;
 
@@ -17,7 +17,7 @@ use crate::produce::Producer;
 const TICK_US: u64 = 10_000;
 /// The label for CPU time of threads that have exited.
 const ENDED_THREADS: &str = "others";
-/// Number of events verified at once, the same as in a node.
+/// Number of bundles verified at once, the same as in a node.
 pub(super) const VERIFY_BATCH: usize = 256;
 /// Duration of the signature measurement: 50 clock ticks.
 const MEASURE_FOR: Duration = Duration::from_millis(500);
@@ -107,23 +107,24 @@ fn parse(stat: &str) -> Option<(String, u64)> {
     Some((name, user.saturating_add(system).saturating_mul(TICK_US)))
 }
 
-/// Measures the CPU time in ns to verify the signatures of one event. The function returns 0 if the time
-/// cannot be measured.
-pub(super) fn signature_ns<'a>(events: impl Iterator<Item = &'a [u8]>, producers: &[Producer]) -> u64 {
-    let bundles: BTreeMap<_, _> =
-        producers.iter().map(|producer| (producer.keys.bundle().kid(), producer.keys.bundle())).collect();
-    let events = events.filter_map(|bytes| SignedEvent::decode(bytes).ok());
+/// Measures the CPU time in ns to verify the signatures of the bundles, for each of their events. The function returns
+/// 0 if the time cannot be measured.
+pub(super) fn signature_ns<'a>(bundles: impl Iterator<Item = &'a [u8]>, producers: &[Producer]) -> u64 {
+    let key_lists: BTreeMap<_, _> =
+        producers.iter().map(|producer| (producer.keys.key_list().kid(), producer.keys.key_list())).collect();
+    let bundles = bundles.filter_map(|bytes| Bundle::decode(bytes.to_vec()).ok());
     // Every signature present is verified, even if only Ed25519 is required.
-    let signer = |event: &SignedEvent| {
-        Some(Signer { bundle: *bundles.get(&event.producer())?, demand: Demand::Ed25519 })
+    let with_signer = |bundle: Bundle| {
+        let key_list = *key_lists.get(&bundle.seal().producer())?;
+        Some((bundle, Signer { key_list, demand: Demand::Ed25519 }))
     };
-    let events: Vec<_> =
-        events.filter_map(|event| signer(&event).map(|signer| (event, signer))).take(VERIFY_BATCH).collect();
+    let bundles: Vec<_> = bundles.filter_map(with_signer).take(VERIFY_BATCH).collect();
     let begin = Instant::now();
     let before = own_us();
     let mut valid = 0;
     while begin.elapsed() < MEASURE_FOR {
-        valid += verify_batch(events.clone(), &Fast).iter().filter(|result| result.is_ok()).count() as u64;
+        let verified = verify_batch(bundles.clone(), &Fast).into_iter().flatten();
+        valid += verified.map(|bundle| bundle.get().events().len() as u64).sum::<u64>();
     }
     own_us().saturating_sub(before).saturating_mul(1000).checked_div(valid).unwrap_or_default()
 }

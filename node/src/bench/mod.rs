@@ -1,9 +1,9 @@
 //! The load generator behind `cybermesh bench`.
 //!
 //! **Open loop**: each event has a scheduled time that does not depend on earlier events. Latency counts from
-//! that time, not from the actual send, so a stalled cluster shows in every delayed event.
+//! that time, not from the actual send, so a stalled cluster and the wait for a bundle show in every delayed event.
 //!
-//! **Guarantees**: events are signed before the clock starts. Every event is counted as applied, ended with
+//! **Guarantees**: bundles are signed before the clock starts. Every event is counted as applied, ended with
 //! another code, refused or without outcome. CPU time is reported separately for nodes, their threads and
 //! this process. Each round is compared with the cost of signature verification alone.
 //!
@@ -13,11 +13,13 @@
 mod connection;
 mod cpu;
 mod rounds;
+mod schedule;
 mod stats;
 mod workload;
 
 pub use cpu::processor_us;
 pub(crate) use cpu::{CpuMeter, CpuTime, Process};
-pub(crate) use rounds::{Load, Round, highest, round};
+pub(crate) use rounds::{Round, highest, round};
+pub(crate) use schedule::Load;
 pub(crate) use stats::Stats;
 pub(crate) use workload::Subjects;

@@ -4,15 +4,13 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use cybermesh_client::{Backoff, Client};
-use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::Failure;
-use cybermesh_service::time::now_ms;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::connection::{self, ScheduledEvent};
-use super::{CpuMeter, CpuTime, Process, Stats, Subjects, cpu, workload};
-use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
+use super::schedule::{self, Load};
+use super::{CpuMeter, CpuTime, Process, Stats, connection, cpu};
+use crate::produce::Producer;
 
 /// Delay between signing and the first event, so that all connections are open.
 const START_DELAY: Duration = Duration::from_millis(500);
@@ -20,23 +18,10 @@ const START_DELAY: Duration = Duration::from_millis(500);
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time to wait for a backlog to clear before the next round.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Memory limit for the signed events of one round.
-const BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// A rate counts as sustained if 99 % of the events are certified within this time, so no backlog builds up.
 const SUSTAINED_P99_US: u64 = 1_000_000;
 /// The search stops when its interval is 1/64 of the rate, which gives the result to about 1 %.
 const BISECTIONS: u32 = 6;
-
-/// The parameters of a round.
-#[derive(Clone, Copy)]
-pub(crate) struct Load {
-    /// Events per second.
-    pub(crate) rate: u64,
-    pub(crate) seconds: u64,
-    pub(crate) payload: usize,
-    pub(crate) subjects: Subjects,
-    pub(crate) signature_mode: SignatureMode,
-}
 
 /// The results of a round.
 pub(crate) struct Round {
@@ -45,7 +30,7 @@ pub(crate) struct Round {
     /// CPU time of each local node, by node name.
     pub(crate) nodes: Vec<(String, CpuTime)>,
     pub(crate) own_us: u64,
-    /// CPU time in ns to verify the signatures of one event.
+    /// CPU time in ns to verify signatures, for each event.
     pub(crate) signature_ns: u64,
 }
 
@@ -73,17 +58,17 @@ pub(crate) async fn round(
     load: Load,
     nodes: &[Process],
 ) -> Result<Round, Failure> {
-    let connections = sign(clients, producers, load)?;
+    let connections = schedule::sign(clients.len(), producers, load)?;
     let per_sample = cpu::VERIFY_BATCH.div_ceil(connections.len().max(1));
-    let events = connections
+    let bundles = connections
         .iter()
         .flat_map(|connection| connection.iter().take(per_sample))
-        .map(|due| due.event.as_slice());
-    let signature_ns = cpu::signature_ns(events, producers);
+        .map(|due| due.bytes.as_slice());
+    let signature_ns = cpu::signature_ns(bundles, producers);
     let start = Instant::now() + START_DELAY;
     let meter = CpuMeter::start(nodes);
-    let work = clients.iter_mut().zip(connections).map(async |(client, events)| {
-        Ok::<_, Failure>(connection::run(client, events, start, OUTCOME_TIMEOUT, stats()?).await?)
+    let work = clients.iter_mut().zip(connections).map(async |(client, bundles)| {
+        Ok::<_, Failure>(connection::run(client, bundles, start, OUTCOME_TIMEOUT, stats()?).await?)
     });
     let per_connection = try_join_all(work).await?;
     let (nodes, own_us) = meter.read();
@@ -101,43 +86,6 @@ pub(crate) async fn round(
 
 fn stats() -> Result<Stats, Failure> {
     Stats::new().map_err(|error| Failure::usage(error.to_string(), ""))
-}
-
-/// Signs all events of a round and groups them by connection.
-fn sign(
-    clients: &[Client],
-    producers: &mut [Producer],
-    load: Load,
-) -> Result<Vec<Vec<ScheduledEvent>>, Failure> {
-    let count = load.rate.saturating_mul(load.seconds);
-    let size = match load.signature_mode {
-        SignatureMode::Ed25519 => 400,
-        SignatureMode::Hybrid => 2900,
-    };
-    if count.saturating_mul(size + load.payload as u64) > BYTES_MAX {
-        return Err(Failure::usage(
-            "the events of one round would need more than 2 GiB of memory",
-            "lower --seconds or --rate",
-        ));
-    }
-    // The numbers continue those of earlier rounds and runs, so that a new subject is new to the chain.
-    let first: u64 =
-        producers.iter().map(|producer| producer.seq.saturating_sub(1)).fold(0, u64::wrapping_add);
-    let now_ms = now_ms();
-    let mut connections: Vec<Vec<ScheduledEvent>> = clients.iter().map(|_| Vec::new()).collect();
-    let producer_count = producers.len().max(1);
-    for nth in 0..count {
-        let at = Duration::from_nanos(nth.saturating_mul(1_000_000_000) / load.rate.max(1));
-        let index = usize::try_from(nth).unwrap_or_default() % producer_count;
-        let connection = index % connections.len().max(1);
-        if let Some((producer, connection)) = producers.get_mut(index).zip(connections.get_mut(connection)) {
-            let at_ms = now_ms.saturating_add(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
-            let finding = workload::finding(load.subjects, first.wrapping_add(nth), at_ms, load.payload);
-            let event = producer.sign(Event { stream: BENCH_STREAM, ..finding })?;
-            connection.push(ScheduledEvent { at, event });
-        }
-    }
-    Ok(connections)
 }
 
 /// Waits until no node has a backlog, for at most [`DRAIN_TIMEOUT`].

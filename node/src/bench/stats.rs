@@ -22,6 +22,8 @@ pub(crate) struct Stats {
     pub(crate) sent: u64,
     /// Scheduled times of the events that are applied but not yet certified, by height.
     uncertified: BTreeMap<u64, Vec<Duration>>,
+    /// Number of events with an outcome in each bundle. A later refusal of the bundle concerns only its other events.
+    outcomes_by_bundle: BTreeMap<u64, usize>,
 }
 
 impl Stats {
@@ -29,26 +31,38 @@ impl Stats {
         let histogram = || Histogram::new_with_bounds(1, LATENCY_US_MAX, 3);
         let decided = histogram()?;
         let certified = histogram()?;
-        Ok(Self { decided, certified, by_code: BTreeMap::new(), sent: 0, uncertified: BTreeMap::new() })
+        Ok(Self {
+            decided,
+            certified,
+            by_code: BTreeMap::new(),
+            sent: 0,
+            uncertified: BTreeMap::new(),
+            outcomes_by_bundle: BTreeMap::new(),
+        })
     }
 
-    /// Records a reply that arrived at `now`. `scheduled_at` maps an event's number to its scheduled time.
-    pub(super) fn on_reply(
+    /// Records a reply that arrived at `now`. `scheduled_at` maps a bundle's number to the scheduled times of its
+    /// events.
+    pub(super) fn on_reply<'a>(
         &mut self,
         reply: &pb::LoadReply,
         now: Duration,
-        scheduled_at: impl Fn(u64) -> Duration,
+        scheduled_at: impl Fn(u64) -> &'a [Duration],
     ) {
-        for refused in &reply.refused {
-            self.count(refused.code);
-        }
         for applied in &reply.applied {
-            for (number, outcome) in applied.numbers.iter().zip(&applied.outcomes) {
-                let scheduled_at = scheduled_at(*number);
-                self.count(*outcome);
+            for ((number, position), outcome) in
+                applied.numbers.iter().zip(&applied.positions).zip(&applied.outcomes)
+            {
+                let scheduled_at = scheduled_at(*number).get(*position as usize).copied().unwrap_or_default();
+                *self.outcomes_by_bundle.entry(*number).or_default() += 1;
+                self.count(*outcome, 1);
                 record(&mut self.decided, now, scheduled_at);
                 self.uncertified.entry(applied.height).or_default().push(scheduled_at);
             }
+        }
+        for refused in &reply.refused {
+            let decided = self.outcomes_by_bundle.remove(&refused.number).unwrap_or_default();
+            self.count(refused.code, scheduled_at(refused.number).len().saturating_sub(decided) as u64);
         }
         if reply.certified > 0 {
             let later = self.uncertified.split_off(&reply.certified.saturating_add(1));
@@ -58,10 +72,10 @@ impl Stats {
         }
     }
 
-    fn count(&mut self, number: u32) {
+    fn count(&mut self, number: u32, events: u64) {
         let code = u16::try_from(number).ok().and_then(Code::from_number);
         let count = self.by_code.entry(code.map_or("unknown", Code::name)).or_default();
-        *count = count.saturating_add(1);
+        *count = count.saturating_add(events);
     }
 
     /// Returns the number of events with any outcome.
@@ -102,9 +116,15 @@ mod tests {
     #[test]
     fn latency_counts_from_schedule_and_later_certificate_covers_earlier_heights() {
         let mut stats = Stats::new().unwrap();
-        let scheduled_at = |number: u64| Duration::from_millis(10 * number);
+        let times = [0, 10, 20, 30].map(Duration::from_millis);
+        let scheduled_at = |_: u64| times.as_slice();
         let code = u32::from(Code::EventApplied.number());
-        let applied = vec![pb::Applied { height: 7, numbers: vec![0, 3], outcomes: vec![code; 2] }];
+        let applied = vec![pb::Applied {
+            height: 7,
+            numbers: vec![0, 0],
+            positions: vec![0, 3],
+            outcomes: vec![code; 2],
+        }];
         let reply = pb::LoadReply { applied, ..pb::LoadReply::default() };
         stats.on_reply(&reply, Duration::from_millis(50), scheduled_at);
         assert_eq!((stats.applied(), stats.certified.len()), (2, 0));
@@ -115,5 +135,10 @@ mod tests {
         stats.on_reply(&certified(9), Duration::from_millis(70), scheduled_at);
         assert_eq!(stats.certified.len(), 2);
         assert!(stats.certified.max().abs_diff(70_000) < 100);
+        let refused =
+            |number| pb::Refused { number, code: Code::MempoolFull.number().into(), ..Default::default() };
+        let reply = pb::LoadReply { refused: vec![refused(0), refused(1)], ..pb::LoadReply::default() };
+        stats.on_reply(&reply, Duration::from_millis(80), scheduled_at);
+        assert_eq!((stats.applied(), stats.answered()), (2, 8));
     }
 }

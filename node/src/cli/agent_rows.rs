@@ -38,7 +38,7 @@ pub(super) fn with_content(mut answer: Answer, event: &Event) -> Answer {
     }
     match AgentEvent::read(event) {
         Ok((_, AgentEvent::Enrol(enrolment))) => with_attributes(
-            answer.field("agent's key", enrolment.bundle.kid().to_string()),
+            answer.field("agent's key", enrolment.key_list.kid().to_string()),
             &enrolment.attributes,
         ),
         Ok((_, AgentEvent::Enforced(_, enforcement))) => with_enforcement(answer, &enforcement),

@@ -34,6 +34,10 @@ pub(super) struct Bench {
     /// Subjects of the events: `new` for each event, or `uniform:N` or `zipf:N` among the first N of them.
     #[arg(long, default_value = "new")]
     subjects: Subjects,
+    /// Events in each bundle, as far as they fit 128 KiB. By default, a producer bundles its events as they come: it
+    /// gathers for at most 5 ms, and a critical event closes the bundle.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=256))]
+    bundle: Option<u64>,
     /// Maximum number of producers that send events.
     #[arg(long, default_value_t = 100)]
     producers: usize,
@@ -56,6 +60,7 @@ pub(super) fn run(bench: &Bench) -> Result<Answer, Failure> {
         seconds: bench.seconds.max(1),
         payload: bench.payload,
         subjects: bench.subjects,
+        bundle: bench.bundle,
         signature_mode: bench.signatures,
     };
     let process = |node: &Endpoint| Some(Process { name: node.name.clone(), pid: node.pid? });

@@ -105,7 +105,7 @@ fn check(flags: &HomeFlags) -> Result<Answer, Failure> {
     }
     Ok(Answer::new(format!("{} is a valid home", home.folder.display()))
         .field("node", name)
-        .field("kid", home.keys.bundle().kid().to_string())
+        .field("kid", home.keys.key_list().kid().to_string())
         .field("genesis", home.genesis.chain().to_string())
         .field("network", genesis.network.as_str())
         .field_as("validators", format!("{n}, with a quorum of {q}"), n)

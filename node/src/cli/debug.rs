@@ -1,6 +1,6 @@
 //! `cybermesh debug`: collects a node's diagnostics in one file for a support request, and resets its bridge.
 //!
-//! The bundle contains no keys, passphrases or events, only the paths of secret files. The bundle does
+//! The report contains no keys, passphrases or events, only the paths of secret files. The report does
 //! contain names and addresses, so review it before you share it.
 
 use std::path::PathBuf;
@@ -20,13 +20,13 @@ use super::{config, doctor, health};
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Write the settings, checks, status and metrics of a node to one file, without secrets.
-    Bundle(Bundle),
+    Report(Report),
     /// Make the bridge of a stopped node forget its positions, after a broker or the bridge has lied.
     ResetPositions(ResetPositions),
 }
 
 #[derive(Args)]
-pub(super) struct Bundle {
+pub(super) struct Report {
     #[command(flatten)]
     home: NodeHome,
     /// Output file; `-` is standard output.
@@ -45,7 +45,7 @@ pub(super) struct ResetPositions {
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     match command {
-        Command::Bundle(arguments) => bundle(arguments),
+        Command::Report(arguments) => report(arguments),
         Command::ResetPositions(ResetPositions { home, hours }) => {
             reset_positions(&Home::open(home.folder()?, &[])?, *hours)?;
             Ok(Answer::new("reset the positions of the bridge").field("next", "start the node"))
@@ -53,12 +53,12 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
     }
 }
 
-fn bundle(Bundle { home, out }: &Bundle) -> Result<Answer, Failure> {
+fn report(Report { home, out }: &Report) -> Result<Answer, Failure> {
     let home = home.folder()?;
-    // The bundle is useful even if the settings do not load: the checks then report the reason.
+    // The report is useful even if the settings do not load: the checks then report the reason.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);
     let metrics = admin.and_then(|admin| health::get(admin, "/metrics").ok()).unwrap_or_default();
-    let bundle = json!({
+    let report = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "written": utc_from_ms(now_ms()),
         "system": {
@@ -71,7 +71,7 @@ fn bundle(Bundle { home, out }: &Bundle) -> Result<Answer, Failure> {
         "status": admin.and_then(|admin| health::readiness(admin).ok()),
         "metrics": metrics.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(),
     });
-    files::create(out, format!("{bundle:#}\n").as_bytes())?;
+    files::create(out, format!("{report:#}\n").as_bytes())?;
     if out.as_os_str() == "-" {
         return Ok(Answer::empty());
     }

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_client::{DRAFT_BYTES_MAX, Draft};
+use cybermesh_client::{DRAFT_BYTES_MAX, DenyRules, Draft};
 use cybermesh_keys::{Fast, read_public_file};
 use cybermesh_proto::Digest;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::limits::{EVENT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
+use cybermesh_proto::limits::BUNDLE_BYTES_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp};
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Failure, files};
@@ -20,9 +20,6 @@ use super::output::{Answer, Format, plural, severity_name};
 use super::passphrase::PassphraseFile;
 use super::rows::format_bp;
 use super::search::{case, list};
-
-/// Maximum size of a record on `ai.*`.
-const RECORD_BYTES_MAX: usize = EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -44,18 +41,20 @@ pub(super) enum Command {
     /// to 6) and confidence_bp (1 to 10000). The payload is `payload_text` or `payload_hex`. Each event of a
     /// key needs the next seq. Policies read `labels`, such as `{"service": "ssh"}`, and `title` is one line for people.
     ///
+    /// The output is a bundle. Up to 256 events in one file, with one stream and consecutive numbers, share its signature.
+    ///
     /// This example works with `cybermesh dev` (producers/edge-1.key) and `docker compose up` (producers/det-1.key):
     /// `{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "entity_kind":
     /// "ip", "entity_value": "203.0.113.7", "severity_id": 5, "confidence_bp": 9000, "payload_text": "port
     /// scan"}`
     Sign(Sign),
-    /// Check an event's encoding, fields and signatures.
+    /// Check the encoding, fields and signatures of a bundle or a signed event.
     Verify(Verify),
-    /// Show the fields of an event without verifying its signatures.
+    /// Show the events of a bundle, or a signed event, without verifying the signatures.
     Show(Show),
-    /// Send a signed event, and wait for its outcome.
+    /// Send a signed bundle, and wait for the outcome of each event.
     ///
-    /// The command tries the nodes in turn until a node returns the proven outcome. The event is applied only
+    /// The command tries the nodes in turn until a node returns the proven outcome. An event is applied only
     /// once.
     Send(outcome::Send),
     /// Show the outcome of an event and its weight in the score of its subject.
@@ -66,12 +65,12 @@ pub(super) enum Command {
 
 #[derive(Args)]
 pub(super) struct Sign {
-    /// The event as JSON; `-` is standard input.
+    /// One or more events as JSON; `-` is standard input.
     event: PathBuf,
     /// The producer's key file.
     #[arg(long)]
     key: PathBuf,
-    /// Output file for the signed event; `-` is standard output.
+    /// Output file for the bundle; `-` is standard output.
     #[arg(long)]
     out: PathBuf,
     /// Overwrite the output file if it exists.
@@ -83,7 +82,7 @@ pub(super) struct Sign {
 
 #[derive(Args)]
 pub(super) struct Verify {
-    /// The signed event; `-` is standard input.
+    /// The bundle or the signed event; `-` is standard input.
     event: PathBuf,
     /// The producer's public keys (.pub).
     #[arg(long)]
@@ -95,7 +94,7 @@ pub(super) struct Verify {
 
 #[derive(Args)]
 pub(super) struct Show {
-    /// The signed event; `-` is standard input.
+    /// The bundle or the signed event; `-` is standard input.
     event: PathBuf,
 }
 
@@ -113,10 +112,10 @@ pub(super) fn run(command: Command, format: Format) -> Result<Answer, Failure> {
 }
 
 fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
-    let draft = Draft::from_json(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
-    let signed = draft.sign(&sign.passphrase.open(&sign.key)?)?;
-    let record = signed.received();
-    if lacks_confidence(signed.event()) {
+    let drafts = Draft::all_from_json(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
+    let bundle = Draft::sign(drafts, &sign.passphrase.open(&sign.key)?, &DenyRules::default())?;
+    let record = bundle.received();
+    if bundle.events().iter().any(|signed| lacks_confidence(signed.event())) {
         eprintln!(
             "warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)"
         );
@@ -133,8 +132,9 @@ fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
         let what = format!("{} already exists", sign.out.display());
         return Err(Failure::usage(what, "pass --force to overwrite the file, or choose another name"));
     }
-    let answer = Answer::new(format!("signed: event {} of {}", signed.id(), signed.event().tenant));
-    let answer = describe(answer, &signed).field("file", sign.out.display().to_string());
+    let answer =
+        describe(bundle.events(), |name| format!("signed: {name} of {}", bundle.first().event().tenant));
+    let answer = answer.field("file", sign.out.display().to_string());
     Ok(answer.field_as("bytes", record.len().to_string(), record.len()))
 }
 
@@ -145,19 +145,19 @@ fn lacks_confidence(event: &Event) -> bool {
 }
 
 fn verify_event(verify: &Verify) -> Result<Answer, Failure> {
-    let bundle = read_public_file(&verify.key)?.bundle()?;
-    let demand = if verify.ed25519_only { Demand::Ed25519 } else { Demand::WholeBundle };
-    let signer = Signer { bundle: &bundle, demand };
-    let record = files::read(&verify.event, RECORD_BYTES_MAX)?;
-    let verified = SignedEvent::decode(&record).and_then(|event| event.verify(signer, &Fast));
-    let what = || format!("refused: {}", verify.event.display());
-    let verified = verified.map_err(|refusal| Failure::refused(what(), refusal))?;
-    let event = verified.get();
-    Ok(describe(Answer::new(format!("verified: event {} is signed by its producer", event.id())), event))
+    let key_list = read_public_file(&verify.key)?.key_list()?;
+    let demand = if verify.ed25519_only { Demand::Ed25519 } else { Demand::AllKeys };
+    let signer = Signer { key_list: &key_list, demand };
+    let record = files::read(&verify.event, BUNDLE_BYTES_MAX)?;
+    let refused = |refusal| Failure::refused(format!("refused: {}", verify.event.display()), refusal);
+    let events = outcome::decode_events(&record).map_err(refused)?;
+    // All events have the same seal, and decoding has checked their places under its root.
+    events.iter().take(1).try_for_each(|event| event.verify(signer, &Fast)).map_err(refused)?;
+    Ok(describe(&events, |name| format!("verified: {name} is signed by its producer")))
 }
 
 fn show_event(show: &Show) -> Result<Answer, Failure> {
-    let record = files::read(&show.event, RECORD_BYTES_MAX).map_err(|failure| {
+    let record = files::read(&show.event, BUNDLE_BYTES_MAX).map_err(|failure| {
         match show.event.to_str().and_then(Digest::from_hex) {
             Some(id) => {
                 failure.with_remedy(format!("`event show` reads a file; run `cybermesh event why {id}`"))
@@ -166,11 +166,42 @@ fn show_event(show: &Show) -> Result<Answer, Failure> {
         }
     })?;
     let what = || format!("cannot decode {}", show.event.display());
-    let event = SignedEvent::decode(&record).map_err(|refusal| Failure::refused(what(), refusal))?;
-    Ok(describe(Answer::new(format!("not verified: event {}", event.id())), &event))
+    let events = outcome::decode_events(&record).map_err(|refusal| Failure::refused(what(), refusal))?;
+    Ok(describe(&events, |name| format!("not verified: {name}")))
 }
 
-fn describe(answer: Answer, signed: &SignedEvent) -> Answer {
+/// Describes one event in full, or several in a table. `headline` gets the words that name them.
+fn describe(events: &[SignedEvent], headline: impl Fn(String) -> String) -> Answer {
+    let mut answer = match events {
+        [only] => describe_event(Answer::new(headline(format!("event {}", only.id()))), only),
+        _ => {
+            let row = |signed: &SignedEvent| {
+                let Event { seq, r#type, entity_kind, entity_value, .. } = signed.event();
+                vec![
+                    seq.to_string(),
+                    r#type.clone(),
+                    format!("{entity_kind} {entity_value}"),
+                    signed.id().to_string(),
+                ]
+            };
+            let answer = Answer::new(headline(format!("a bundle of {} events", events.len())));
+            answer.table("events", &["seq", "type", "subject", "event"], events.iter().map(row).collect())
+        }
+    };
+    if let Some(first) = events.first() {
+        let (event, algorithms) =
+            (first.event(), first.seal().algorithms().map(Algorithm::name).collect::<Vec<_>>());
+        answer = answer
+            .field("network", event.network.clone())
+            .field("tenant", event.tenant.clone())
+            .field("producer", first.producer().to_string())
+            .field_as("stream", event.stream.to_string(), event.stream)
+            .field_as("signatures", algorithms.join(" and "), algorithms);
+    }
+    answer
+}
+
+fn describe_event(answer: Answer, signed: &SignedEvent) -> Answer {
     let event = signed.event();
     let answer = answer
         .json_field("event_id", signed.id().to_string())
@@ -178,23 +209,13 @@ fn describe(answer: Answer, signed: &SignedEvent) -> Answer {
         .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
         .field_as("severity", severity_name(event.severity_id), event.severity_id)
         .field_as("confidence", format_bp(event.confidence_bp), event.confidence_bp)
-        .field("network", event.network.clone())
-        .field("tenant", event.tenant.clone())
-        .field("producer", signed.producer().to_string())
-        .field_as("stream", event.stream.to_string(), event.stream)
         .field_as("seq", event.seq.to_string(), event.seq)
         .field_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
         .field("marking", marking(event))
         .field_as("payload", payload(event), event.payload.len());
     let answer = with_content(answer, event);
     let hops = event.custody.len();
-    let answer = if hops == 0 {
-        answer
-    } else {
-        answer.field("custody", format!("{}, not checked", plural(hops, "hop")))
-    };
-    let algorithms: Vec<_> = signed.algorithms().map(Algorithm::name).collect();
-    answer.field_as("signatures", algorithms.join(" and "), algorithms)
+    if hops == 0 { answer } else { answer.field("custody", format!("{}, not checked", plural(hops, "hop"))) }
 }
 
 fn payload(event: &Event) -> String {

@@ -90,7 +90,7 @@ fn show_keys(show: &Show) -> Result<Answer, Failure> {
     let is_public = show.file.extension().is_some_and(|extension| extension == "pub");
     let public = if is_public {
         let public = read_public_file(&show.file)?;
-        public.bundle()?; // This call fails if the kid does not match the keys.
+        public.key_list()?; // This call fails if the kid does not match the keys.
         public
     } else {
         PublicKeys::of(&show.passphrase.open(&show.file)?)?

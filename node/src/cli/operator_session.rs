@@ -131,7 +131,7 @@ impl OperatorSession {
     ) -> Result<Option<Proposal>, Failure> {
         let lags = || Failure::not_found("the node has not reached the request's height");
         self.client.item(request.verified.item, LAG_MS).await?.ok_or_else(lags)?;
-        let kid = self.producer.keys.bundle().kid();
+        let kid = self.producer.keys.key_list().kid();
         let expires_ms = (request.verified.time_us.get() / 1000).saturating_add(DAY_MS);
         let is_own = |proposal: &Proposal| proposal.rule.by == Some(kid) && proposal.expires_ms == expires_ms;
         let found = self.client.proposals(Some(scope)).await?;
@@ -166,7 +166,7 @@ impl OperatorSession {
                 _ => return Ok(sent?.proven),
             }
             let producer =
-                ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.bundle().kid() };
+                ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.key_list().kid() };
             let next = next_seq(&mut self.client, producer, OPERATOR_STREAM).await?;
             self.producer.seq = self.producer.seq.max(next);
         }

@@ -10,8 +10,10 @@ use cybermesh_executor::score::{ReviewStatus as FindingVerdict, decayed};
 use cybermesh_executor::subject::Subject;
 use cybermesh_ingest::dlq_entry::{INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
 use cybermesh_proto::consensus::{Item, ItemKind};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
+use cybermesh_proto::receipt::Receipt as EncodedReceipt;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
@@ -26,17 +28,19 @@ use super::rows::{Owners, Score, format_bp, scores};
 
 /// `--within` is capped at one year, so that the deadline cannot overflow the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
+/// One block decides all new events of a bundle, so a node that lags gets 10 s for the later ones.
+const NEIGHBOUR_WAIT_MS: u32 = 10_000;
 /// After 10 s without an outcome the command tells a terminal that it is still waiting.
 const NOTICE_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(super) struct Send {
-    /// The signed event; `-` is standard input.
+    /// The signed bundle; `-` is standard input.
     event: PathBuf,
     /// Seconds to keep retrying.
     #[arg(long, default_value_t = 60)]
     within: u64,
-    /// Write the receipt to this file.
+    /// Write the receipt to this file. The bundle must have one event.
     #[arg(long)]
     receipt: Option<PathBuf>,
     #[command(flatten)]
@@ -60,6 +64,9 @@ pub(super) struct Receipt {
     /// Output file for the receipt; `-` is standard output.
     #[arg(long)]
     out: PathBuf,
+    /// Leave the event's payload out. The receipt still verifies, and shows the payload's hash.
+    #[arg(long)]
+    without_payload: bool,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -74,7 +81,51 @@ pub(super) fn send_event(arguments: &Send) -> Result<Answer, Failure> {
             "sign the event with `cybermesh event sign`, and send the output file",
         ));
     }
-    submit_item(&arguments.nodes, ItemKind::Event, bytes, arguments.within, arguments.receipt.as_deref())
+    match Bundle::decode(bytes.clone()) {
+        Ok(bundle) if bundle.events().len() > 1 => send_bundle(arguments, &bundle),
+        _ => submit_item(
+            &arguments.nodes,
+            ItemKind::Event,
+            bytes,
+            arguments.within,
+            arguments.receipt.as_deref(),
+        ),
+    }
+}
+
+/// Sends a bundle of several events, and lists their proven outcomes.
+fn send_bundle(arguments: &Send, bundle: &Bundle) -> Result<Answer, Failure> {
+    let count = bundle.events().len();
+    if arguments.receipt.is_some() {
+        let what = format!("--receipt saves one receipt, but the bundle has {count} events");
+        return Err(Failure::usage(
+            what,
+            "leave --receipt out, and run `cybermesh receipt save` for each event",
+        ));
+    }
+    let cluster = arguments.nodes.find()?;
+    block_on(deliver(&cluster, ItemKind::Event, bundle.received().to_vec(), arguments.within))?;
+    block_on(cluster.query(async |mut client| {
+        let (mut rows, mut applied) = (Vec::new(), 0_usize);
+        for signed in bundle.events() {
+            let (id, seq) = (signed.id(), signed.event().seq);
+            let proven = client.item(id, NEIGHBOUR_WAIT_MS).await?.ok_or_else(|| no_outcome(&client, id))?;
+            let (outcome, height) = (proven.verified.outcome, proven.verified.height);
+            applied += usize::from(is_applied(outcome));
+            rows.push(vec![seq.to_string(), outcome.name().to_owned(), height.to_string(), id.to_string()]);
+        }
+        let answer = Answer::new(format!("applied {applied} of {count} events"));
+        let answer = answer.table("events", &["seq", "outcome", "height", "event"], rows);
+        Ok(if applied == count { answer } else { answer.with_exit(Exit::Error) })
+    }))
+}
+
+/// Decodes a bundle, or one signed event of a larger bundle.
+pub(super) fn decode_events(bytes: &[u8]) -> Result<Vec<SignedEvent>, Refusal> {
+    match Bundle::decode(bytes.to_vec()) {
+        Ok(bundle) => Ok(bundle.events().to_vec()),
+        Err(refusal) => SignedEvent::decode(bytes).map(|event| vec![event]).map_err(|_| refusal),
+    }
 }
 
 /// Submits an item, describes its outcome, and optionally saves the receipt.
@@ -103,7 +154,10 @@ pub(super) async fn deliver(
     let refused = |refusal| Failure::refused("the item is invalid and was not sent", refusal);
     let too_large = || Refusal::new(Code::WireTooLarge, "the item exceeds the size limit");
     let item = kind.item(bytes).ok_or_else(too_large).map_err(refused)?;
-    item.identity().map_err(refused)?;
+    match &item {
+        Item::Event(bytes) => bytes.bundle().map(drop).map_err(refused)?,
+        _ => item.identity().map(drop).map_err(refused)?,
+    }
     let within = Duration::from_secs(within_s.min(WITHIN_S_MAX));
     let mut sending = Box::pin(send(&cluster.channels, &cluster.nodes, cluster.chain, &item, within));
     if let Ok(sent) = tokio::time::timeout(NOTICE_AFTER, &mut sending).await {
@@ -126,7 +180,10 @@ pub(super) enum ReceiptCommand {
 pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let id = identity(&arguments.item)?;
-    let proven = block_on(cluster.query(async |mut client| find(&mut client, id).await))?;
+    let mut proven = block_on(cluster.query(async |mut client| find(&mut client, id).await))?;
+    if arguments.without_payload {
+        proven.receipt = without_payload(&proven)?;
+    }
     files::create(&arguments.out, &proven.receipt)?;
     if arguments.out == Path::new("-") {
         return Ok(Answer::empty());
@@ -137,6 +194,19 @@ pub(super) fn receipt(arguments: &Receipt) -> Result<Answer, Failure> {
         .field("receipt", arguments.out.display().to_string())
         .field_as("bytes", bytes.to_string(), bytes)
         .field("next", check))
+}
+
+/// Returns the receipt of an event without the event's payload.
+fn without_payload(proven: &ProvenItem) -> Result<Vec<u8>, Failure> {
+    let kind = proven.item.kind();
+    if kind != ItemKind::Event {
+        let what = format!("the receipt of a {} item needs all its bytes", kind.name());
+        return Err(Failure::usage(what, "leave --without-payload out"));
+    }
+    let receipt = decode_canonical::<EncodedReceipt>(&proven.receipt);
+    let mut receipt = receipt.map_err(|refusal| Failure::refused("cannot decode the receipt", refusal))?;
+    receipt.leaf = receipt.leaf.without_payload();
+    Ok(encode_canonical(&receipt))
 }
 
 /// Runs `cybermesh event why`.
@@ -250,10 +320,16 @@ pub(super) fn identity(text: &str) -> Result<ItemId, Failure> {
     let bytes = files::read(Path::new(text), ITEM_BYTES_MAX).map_err(|failure| {
         failure.with_remedy("give all 64 hex digits of the id, or the file of the signed event")
     })?;
-    let event = SignedEvent::decode(&bytes);
-    event
-        .map(|event| event.id())
-        .map_err(|refusal| Failure::refused(format!("not an event: {text}"), refusal))
+    let events = decode_events(&bytes)
+        .map_err(|refusal| Failure::refused(format!("not an event: {text}"), refusal))?;
+    let [event] = events.as_slice() else {
+        let what = format!("{text} is a bundle of {} events", events.len());
+        return Err(Failure::usage(
+            what,
+            format!("give the id of one event; `cybermesh event show {text}` lists them"),
+        ));
+    };
+    Ok(event.id())
 }
 
 /// Adds the item's id to the JSON output as `item`, and for an event also as `event_id`.
@@ -262,22 +338,25 @@ pub(super) fn with_id(answer: Answer, kind: ItemKind, id: ItemId) -> Answer {
     if kind == ItemKind::Event { answer.json_field("event_id", id.to_string()) } else { answer }
 }
 
-pub(super) fn describe(proven: &ProvenItem) -> Answer {
-    let verified = &proven.verified;
-    let outcome = verified.outcome;
-    let redriven = proven.redriven.as_ref().map(SignedEvent::id);
-    let (kind, item) = match redriven {
-        Some(event) => (ItemKind::Event, event),
-        None => (verified.kind, verified.item),
-    };
-    let applied = matches!(
+const fn is_applied(outcome: Code) -> bool {
+    matches!(
         outcome,
         Code::EventApplied
             | Code::EventAppliedLate
             | Code::AgentApplied
             | Code::GovernanceApplied
             | Code::RedriveApplied
-    );
+    )
+}
+
+pub(super) fn describe(proven: &ProvenItem) -> Answer {
+    let verified = &proven.verified;
+    let outcome = verified.outcome;
+    let redriven = proven.redriven.as_ref().map(|event| event.id());
+    let (kind, item) = match redriven {
+        Some(event) => (ItemKind::Event, event),
+        None => (verified.kind, verified.item),
+    };
     let certificate = match verified.assurance {
         Assurance::Verified => format!("the certificate of height {}", verified.certified_height),
         Assurance::RetiredKeys(epoch) => {
@@ -296,5 +375,5 @@ pub(super) fn describe(proven: &ProvenItem) -> Answer {
         .field_as("time", utc_from_ms(verified.time_us.get() / 1000), verified.time_us.get())
         .field("proven by", certificate);
     let answer = if redriven.is_some() { answer.field("redrive", verified.item.to_string()) } else { answer };
-    if applied { answer } else { answer.field("do", outcome.remedy()).with_exit(Exit::Error) }
+    if is_applied(outcome) { answer } else { answer.field("do", outcome.remedy()).with_exit(Exit::Error) }
 }

@@ -36,7 +36,7 @@ impl PassphraseFile {
     pub(super) fn open(&self, file: &Path) -> Result<KeySet, Failure> {
         std::fs::metadata(file).map_err(|error| Failure::file(file, &error))?;
         let keys = open_keys(file, || self.read(file))?;
-        debug_assert!(!keys.bundle().keys().is_empty());
+        debug_assert!(!keys.key_list().keys().is_empty());
         Ok(keys)
     }
 

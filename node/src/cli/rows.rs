@@ -156,7 +156,7 @@ pub(super) async fn registered(
     stream: u32,
 ) -> Result<Producer, Failure> {
     let tenant = tenant_of_key(client, &key_set, file).await?;
-    let seq = next_seq(client, ProducerId { tenant: &tenant, kid: key_set.bundle().kid() }, stream).await?;
+    let seq = next_seq(client, ProducerId { tenant: &tenant, kid: key_set.key_list().kid() }, stream).await?;
     let network = client.light_client().genesis().genesis().network.as_str();
     Ok(Producer { seq, ..Producer::new(key_set, network, &tenant) })
 }
@@ -167,7 +167,7 @@ pub(super) async fn tenant_of_key(
     key_set: &KeySet,
     file: &Path,
 ) -> Result<String, Failure> {
-    let row = client.row(keys::by_kid(Space::Keys, &key_set.bundle().kid()), 0).await?;
+    let row = client.row(keys::by_kid(Space::Keys, &key_set.key_list().kid()), 0).await?;
     let Some(row) = row.proof.value else {
         let what = format!("the key in {} is not registered", file.display());
         return Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"));

@@ -84,7 +84,7 @@ fn write_page(out: &Path) -> Result<Answer, Failure> {
 fn check(arguments: &Receipt) -> Result<Answer, Failure> {
     let chain = parse_genesis(&arguments.genesis)?;
     let memory = remembered(arguments, chain)?;
-    let producer = arguments.producer.as_ref().map(|path| read_public_file(path)?.bundle()).transpose()?;
+    let producer = arguments.producer.as_ref().map(|path| read_public_file(path)?.key_list()).transpose()?;
     let trust = Trust { chain, memory: memory.as_ref(), producer: producer.as_ref() };
     let bytes = files::read(&arguments.receipt, RECEIPT_BYTES_MAX)?;
     let what = || format!("refused: {}", arguments.receipt.display());
@@ -141,6 +141,11 @@ fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
         ProducerCheck::OtherKeys => "not checked: the given keys are not its producer's",
         ProducerCheck::Valid => "valid",
     };
+    let answer = if verified.payload_left_out {
+        answer.field("payload", "left out; the receipt proves only its hash")
+    } else {
+        answer
+    };
     super::outcome::with_id(answer, verified.kind, verified.item)
         .field("outcome", verified.outcome.name())
         .field("meaning", verified.outcome.meaning())
@@ -150,5 +155,6 @@ fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
         .field_as("time", utc_from_ms(verified.time_us.get() / 1000), verified.time_us.get())
         .field_as("epoch", verified.epoch.to_string(), verified.epoch.get())
         .field("proven by", proven)
+        .json_field("payload_left_out", verified.payload_left_out)
         .field("producer's own signature", producer)
 }

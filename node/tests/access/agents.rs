@@ -118,12 +118,12 @@ async fn agent_reads_and_submits_nothing_of_another_path() {
     let foreign = [foreign_ack.clone(), node.event(9), node.enrolment(&ticket, &node.agent("acme/c"))];
     let (_stop_deciding, _deciding) = node.spawn_deciding();
     let submit = |item: &Item| pb::SubmitRequest {
-        item: Some(pb::submit_request::Item::Event(item.bytes().to_vec())),
+        item: Some(pb::submit_request::Item::Bundle(item.bytes().to_vec())),
     };
     for item in &foreign {
         assert_eq!(answer(&grpc.submit(submit(item)).await), NO_PERMISSION);
     }
-    let id = grpc.submit(submit(&own_ack)).await.unwrap().into_inner().id;
+    let id = grpc.submit(submit(&own_ack)).await.unwrap().into_inner().ids.remove(0);
     let request = pb::ItemRequest { id, wait_ms: 30_000, receipt: true, by_newest: false };
     let decided = grpc.item(request.clone()).await.unwrap().into_inner().decided.unwrap();
     assert!(

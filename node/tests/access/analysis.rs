@@ -30,7 +30,7 @@ async fn start() -> (Node, Client, Client) {
     let mut node = Node::new();
     let [acme, globex] = ["acme", "globex"].map(account);
     let mut analyst = Account::new("alice", "acme", Role::Producer, &["Verdict.*"]).ed25519_only();
-    analyst.key.bundle = account("alice").key.bundle;
+    analyst.key.key_list = account("alice").key.key_list;
     node.govern([&acme, &globex, &analyst].map(system_items::register).into());
     for (yaml, mode) in [(SHADOW, Mode::Shadow), (QUOTA, Mode::Enabled)] {
         node.govern(vec![system_items::set_policy(&cybermesh_policy::parse(yaml).unwrap().policy, 0, mode)]);

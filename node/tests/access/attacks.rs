@@ -2,11 +2,11 @@
 //! their addresses against every hash that it has seen.
 //!
 //! The attacker knows the genesis, all governance transactions, and every field of the victims' events except the
-//! address and the signature. For each candidate, it executes a *twin* of the chain, which yields the guessed rows,
+//! address and the nonce. The attacker even knows their signatures. For each candidate, it executes a *twin* of the chain, which yields the guessed rows,
 //! leaves and records. The attacker also gets the true siblings of each guessed leaf, so no other leaf can mask a leak.
 //!
-//! Each attack has a control, in which the same code succeeds: with the true signatures, from which a twin derives the
-//! true salts and nonces, or with the haul of a victim.
+//! Each attack has a control, in which the same code succeeds: with the true nonces of the events, from which a twin
+//! derives the true salts and nonces, or with the haul of a victim.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,15 +18,18 @@ use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::{outbound, tree};
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::Item;
+use cybermesh_proto::consensus::{Item, ItemKind};
+use cybermesh_proto::event::BundleDraft;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::merkle::root_of;
 use cybermesh_proto::message::pb::control::v1::Grant;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::message::signature_list;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::{EntryProof, StateLeaf, key_hash};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Digest, Height};
+use prost::Message as _;
 
 use crate::access::client::Client;
 use crate::access::haul::{Haul, contains};
@@ -39,8 +42,8 @@ use crate::test_node::rights::{key_principal, unlimited};
 const NETWORK: &str = "198.51.";
 const TRUE_HOST: u8 = 77;
 const CANDIDATES: [u8; 3] = [76, TRUE_HOST, 78];
-/// The signatures of the victims repeat this byte. The attacker's own signatures, and its guesses, repeat zero.
-const TRUE_SIGNATURE: u8 = 0xa7;
+/// The nonces of the victims repeat this byte. The attacker's own nonces, and its guesses, repeat zero.
+const TRUE_NONCE: u8 = 0xa7;
 const VICTIMS: [&str; 2] = ["acme", "initech"];
 
 /// A chain of the three tenants.
@@ -54,7 +57,7 @@ struct World {
 
 impl World {
     /// Returns the chain at height 1.
-    fn new(host: u8, signature: u8) -> Self {
+    fn new(host: u8, nonce: u8) -> Self {
         let mut node = Node::new();
         let mut actions: Vec<_> = TENANTS.map(|tenant| system_items::register(&account(tenant))).into();
         let keys = TENANTS.map(|tenant| {
@@ -64,11 +67,11 @@ impl World {
             key
         });
         node.govern(actions);
-        Self { node, keys, blocks: blocks(host, signature) }
+        Self { node, keys, blocks: blocks(host, nonce) }
     }
 
-    fn twin(host: u8, signature: u8) -> Self {
-        let mut twin = Self::new(host, signature);
+    fn twin(host: u8, nonce: u8) -> Self {
+        let mut twin = Self::new(host, nonce);
         for block in twin.blocks.clone() {
             twin.node.decide(block);
         }
@@ -77,7 +80,7 @@ impl World {
 
     /// Executes the true chain, and returns what the administrator of a tenant has read meanwhile.
     async fn observed_by(tenant: &str) -> (Self, Haul, Client) {
-        let (mut world, mut haul) = (Self::new(TRUE_HOST, TRUE_SIGNATURE), Haul::default());
+        let (mut world, mut haul) = (Self::new(TRUE_HOST, TRUE_NONCE), Haul::default());
         let key = &world.keys[TENANTS.iter().position(|name| *name == tenant).unwrap()];
         let client = serve(world.node.engine.clone(), settings()).await.with_token(key);
         for block in &world.blocks {
@@ -107,7 +110,7 @@ impl World {
 
 /// Each victim gets a score with an automatic rule, a requested rule that expires, and a rejected event. The attacker
 /// sends the last item of most blocks, and the only item of the blocks in which the rules expire.
-fn blocks(host: u8, signature: u8) -> Vec<Vec<Item>> {
+fn blocks(host: u8, nonce: u8) -> Vec<Vec<Item>> {
     let request = RuleRequest { ttl_ms: 3000, reason: "a test".into(), ..RuleRequest::default() };
     let event = |tenant: &str, seq: u64| {
         let (account, is_victim) = (account(tenant), VICTIMS.contains(&tenant));
@@ -121,12 +124,9 @@ fn blocks(host: u8, signature: u8) -> Vec<Vec<Item>> {
             3 => Event { r#type: "Rule.Deny.v1".into(), ..finding },
             _ => finding,
         };
-        items::signed_with_byte(
-            &account,
-            &event,
-            &[Algorithm::Ed25519],
-            if is_victim { signature } else { 0 },
-        )
+        let nonce = [if is_victim { nonce } else { 0 }; 16];
+        let signatures = signature_list(account.kid(), vec![(Algorithm::Ed25519, vec![0; 64])]);
+        ItemKind::Event.item(BundleDraft::new([(event.encode_to_vec(), nonce)]).assemble(signatures)).unwrap()
     };
     vec![
         vec![event("acme", 1)],
@@ -199,7 +199,7 @@ fn items_and_records(world: &World, twin: &World) -> Guesses {
         for (index, row) in guessed.into_iter().map(|record| record.row).enumerate() {
             let (bytes, outcome) = match &row.body {
                 OutboundBody::Inline(leaf) => (leaf.as_slice(), 0),
-                OutboundBody::Item { index } => {
+                OutboundBody::Item { index, .. } => {
                     (items[*index as usize].item.bytes(), items[*index as usize].outcome)
                 }
             };
@@ -212,18 +212,18 @@ fn items_and_records(world: &World, twin: &World) -> Guesses {
     guesses
 }
 
-/// Requires that no guess is confirmed, unless it has both the true address and the true signatures. The control
+/// Requires that no guess is confirmed, unless it has both the true address and the true nonces. The control
 /// must confirm `kinds` kinds of objects.
 async fn expect_hidden(guess: fn(&World, &World) -> Guesses, kinds: usize) {
     let (world, haul, _) = World::observed_by("globex").await;
     for host in CANDIDATES {
-        for signature in [0, TRUE_SIGNATURE] {
-            let guesses = guess(&world, &World::twin(host, signature));
+        for nonce in [0, TRUE_NONCE] {
+            let guesses = guess(&world, &World::twin(host, nonce));
             let seen = haul.confirm(guesses.iter().map(|(_, hash)| *hash));
             let confirmed = guesses.iter().filter(|(_, hash)| seen.contains(hash));
             let confirmed: BTreeSet<_> = confirmed.map(|(kind, _)| kind).collect();
-            let expected = if (host, signature) == (TRUE_HOST, TRUE_SIGNATURE) { kinds } else { 0 };
-            assert_eq!(confirmed.len(), expected, "host {host}, signature {signature}: {confirmed:?}");
+            let expected = if (host, nonce) == (TRUE_HOST, TRUE_NONCE) { kinds } else { 0 };
+            assert_eq!(confirmed.len(), expected, "host {host}, nonce {nonce}: {confirmed:?}");
         }
     }
 }

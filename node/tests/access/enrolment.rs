@@ -50,9 +50,11 @@ async fn each_bad_ticket_and_a_taken_name_have_their_code() {
         (&revoked, 9, later),
     ];
     node.govern(
-        tickets.map(|(key, count, end)| issue_ticket(key.bundle(), "acme/edge", count, end, false)).to_vec(),
+        tickets
+            .map(|(key, count, end)| issue_ticket(key.key_list(), "acme/edge", count, end, false))
+            .to_vec(),
     );
-    node.govern(vec![withdraw_ticket(withdrawn.bundle().kid(), false), revoke(revoked.bundle().kid())]);
+    node.govern(vec![withdraw_ticket(withdrawn.key_list().kid(), false), revoke(revoked.key_list().kid())]);
     let [first] = node.enrol(&single, ["acme/edge/first"]);
     let client = serve(frozen(&node), settings()).await;
     for (ticket, path, expected) in [
@@ -80,7 +82,7 @@ async fn false_signature_gets_the_answer_of_an_unknown_ticket_whatever_the_state
     let client = serve(frozen(&node), settings()).await;
     let expected = post(&client, node.enrolment(&unknown, &node.agent("acme/a")).bytes()).await.json().await;
     for path in ["acme/edge/free", "acme/edge/first", "acme/core/a"] {
-        let event = enrolment(&node.genesis, ticket.bundle().kid(), &key(path), path, &[], 1);
+        let event = enrolment(&node.genesis, ticket.key_list().kid(), &key(path), path, &[], 1);
         let mut forged = signed(&event, &ticket);
         let in_signature = forged.len() - 1000;
         forged[in_signature] ^= 1;

@@ -105,7 +105,11 @@ impl Haul {
     }
 
     pub fn contains_text(&self, text: &str) -> bool {
-        self.0.iter().any(|bytes| contains(bytes, text))
+        self.contains_bytes(text.as_bytes())
+    }
+
+    pub fn contains_bytes(&self, wanted: &[u8]) -> bool {
+        self.0.iter().any(|bytes| bytes.windows(wanted.len()).any(|window| window == wanted))
     }
 
     /// Returns the guesses that occur anywhere in the haul.

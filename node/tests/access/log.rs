@@ -81,7 +81,7 @@ async fn load_with_invented_tenants_has_one_line_with_ids_for_each_result() {
     let (local, _stop) = serve_with_log(&node, settings(), folder.path()).await;
     let invented = (1..=20).map(|seq| node.event_with(seq, |event| event.tenant = format!("tenant-{seq}")));
     let events: Vec<_> = invented.chain([node.event(21), node.event(22)]).collect();
-    let request = pb::LoadRequest { events: events.iter().map(|event| event.bytes().to_vec()).collect() };
+    let request = pb::LoadRequest { bundles: events.iter().map(|event| event.bytes().to_vec()).collect() };
     let _replies = local.with_token(&key).grpc().await.load(tokio_stream::once(request)).await.unwrap();
 
     let id = |index: usize| events[index].identity().unwrap();

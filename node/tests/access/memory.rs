@@ -157,9 +157,9 @@ async fn flood_of_one_principal_costs_less_than_100_mib_and_stops_no_other_clien
     std::fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
     let before = memory_kib(pid, "VmRSS");
 
-    let large = pb::submit_request::Item::Event(vec![0; 4 * 1024 * 1024]);
+    let large = pb::submit_request::Item::Bundle(vec![0; 4 * 1024 * 1024]);
     let large = framed(&pb::SubmitRequest { item: Some(large) });
-    let tiny: Bytes = framed(&pb::LoadRequest { events: vec![vec![0]; 8192] }).repeat(4).into();
+    let tiny: Bytes = framed(&pb::LoadRequest { bundles: vec![vec![0]; 8192] }).repeat(4).into();
     let _unread =
         flooder.open("Decisions", &framed(&pb::DecisionsRequest { from_height: 1, since_ms: 0 })).await;
     let half_sent = flooder.open("Submit", &large.slice(..large.len() / 2)).await;

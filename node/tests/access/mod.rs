@@ -17,6 +17,7 @@ mod log;
 mod logins;
 mod memory;
 mod model;
+mod neighbours;
 mod proofs;
 mod reads;
 mod rounds;

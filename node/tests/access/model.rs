@@ -158,7 +158,7 @@ pub struct Producers {
 pub fn account(tenant: &str) -> Account {
     let role = cybermesh_proto::genesis::Role::Producer;
     let mut account = Account::new(tenant, tenant, role, &["*", "Rule.*"]).denies_alone().ed25519_only();
-    account.key.bundle = producer(tenant, Algorithm::MlDsa44).bundle().clone();
+    account.key.key_list = producer(tenant, Algorithm::MlDsa44).key_list().clone();
     account
 }
 
@@ -259,7 +259,7 @@ fn set_policy(tenant: &str) -> Action {
 pub fn redrive(node: &Node, event: &Item) -> Item {
     let redrive = Redrive {
         chain: node.chain_id().0.as_bytes().to_vec(),
-        operator: node.producer.bundle().kid().0.as_bytes().to_vec(),
+        operator: node.producer.key_list().kid().0.as_bytes().to_vec(),
         origin: event.bytes().to_vec(),
         proof: Some(Proof::Gap(GapProof::default())),
         ..Redrive::default()
@@ -315,7 +315,7 @@ impl Model {
         for tenant in TENANTS {
             let (ticket, agent) =
                 (agents::key(&format!("ticket of {tenant}")), node.agent(&format!("{tenant}/a")));
-            blocks[3].push(node.governance_item(issue_ticket(ticket.bundle(), tenant, 1, 1 << 50, true)));
+            blocks[3].push(node.governance_item(issue_ticket(ticket.key_list(), tenant, 1, 1 << 50, true)));
             blocks[4].push(node.enrolment(&ticket, &agent));
         }
         for block in &blocks {

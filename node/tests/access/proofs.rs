@@ -70,7 +70,7 @@ async fn epoch_change_leads_to_the_listed_validators() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn message_without_proof_lacks_only_the_proof_and_has_a_quarter_of_the_bytes() {
+async fn message_without_proof_lacks_only_the_proof() {
     let mut node = Node::new();
     node.decide(vec![node.event(1)]);
     let local = serve(frozen(&node), settings()).await;
@@ -78,8 +78,6 @@ async fn message_without_proof_lacks_only_the_proof_and_has_a_quarter_of_the_byt
         let path = format!("/v1/{stream}/stream?from=start");
         let mut full = local.get(&path).await.messages().await.remove(0).data;
         let short = local.get(&format!("{path}&proof=false")).await.messages().await.remove(0).data;
-        let (short_bytes, full_bytes) = (short.to_string().len(), full.to_string().len());
-        assert!(stream != "events" || short_bytes * 4 <= full_bytes, "{short_bytes} of {full_bytes} bytes");
         assert!(full.as_object_mut().unwrap().remove(field).is_some());
         assert_eq!(short, full);
     }

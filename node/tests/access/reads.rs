@@ -404,7 +404,7 @@ async fn snapshots_and_audit_logs_are_whole_or_refused() {
 async fn refused_by_load(grpc: &mut Grpc, events: &[Item]) -> Vec<usize> {
     // Admission refuses the last event, after the node has decided about all others.
     let all = events.iter().map(|event| event.bytes().to_vec()).chain([vec![0]]).collect();
-    let requests = tokio_stream::once(pb::LoadRequest { events: all });
+    let requests = tokio_stream::once(pb::LoadRequest { bundles: all });
     let mut replies = grpc.load(requests).await.unwrap().into_inner();
     let mut numbers = Vec::new();
     loop {
@@ -440,7 +440,7 @@ async fn submissions_outside_the_limits_are_refused_and_reach_no_block() {
         let wanted = |item: &Item| expected(member, "submit", member.may_submit(item));
         let posted = member.client.request("POST", "/v1/events", events[6].bytes()).await;
         assert_eq!(posted.answer().await, wanted(&events[6]), "{:?}", member.grants);
-        let as_event = Sent::Event(events[7].bytes().to_vec());
+        let as_event = Sent::Bundle(events[7].bytes().to_vec());
         for (item, message) in [(&events[7], as_event), (redrive, Sent::Redrive(redrive.bytes().to_vec()))] {
             let found = grpc.submit(pb::SubmitRequest { item: Some(message) }).await;
             assert_eq!(answer(&found), wanted(item), "{:?}", member.grants);

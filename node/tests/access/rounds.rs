@@ -216,7 +216,7 @@ async fn rules_and_peers_have_equal_bytes_in_state_pull_push_and_records() {
     assert!(apply_events(&mut events, &mut pushed, last).await.contains(&"peer_deregistered".into()));
 
     let version = node.engine.state.current();
-    let subtrees = keys::read_by_agent(PATH, Some(&cybermesh_keys::Signer::bundle(&ticket).kid()));
+    let subtrees = keys::read_by_agent(PATH, Some(&cybermesh_keys::Signer::key_list(&ticket).kid()));
     let stored = subtrees.iter().flat_map(|id| version.rows_from(id, Digest::ZERO).unwrap());
     let stored: Rows = stored.map(Result::unwrap).collect();
     let document = client.get(&route(PATH, "state")).await.json().await;

@@ -54,12 +54,13 @@ async fn name_of_a_user_filters_its_stream_and_gives_no_right() {
 async fn service_key_is_listed_in_both_forms_until_its_revocation() {
     let mut node = Node::new();
     let seed = |n: usize| [u8::try_from(n + 41).unwrap(); 32];
-    let bundle = KeySet::from_seeds(KeyRole::Forwarder, Algorithm::MlDsa44, seed).unwrap().bundle().clone();
+    let key_list =
+        KeySet::from_seeds(KeyRole::Forwarder, Algorithm::MlDsa44, seed).unwrap().key_list().clone();
     let mut service = Account::new("forwarder", "qsl", Role::Service, &[]);
-    service.key.bundle = bundle.clone();
+    service.key.key_list = key_list.clone();
     node.govern(vec![system_items::register(&service)]);
     let (kid, key) =
-        (bundle.kid().to_string(), URL_SAFE_NO_PAD.encode(bundle.key(Algorithm::MlDsa44).unwrap()));
+        (key_list.kid().to_string(), URL_SAFE_NO_PAD.encode(key_list.key(Algorithm::MlDsa44).unwrap()));
     let local = serve(node.engine.clone(), settings()).await;
     let listed = async |query: &str| {
         let document = local.get(&format!("/keys/jwks-pqc{query}")).await.json().await;
@@ -73,7 +74,7 @@ async fn service_key_is_listed_in_both_forms_until_its_revocation() {
     let qsl = json!({ "kty": "PQK", "alg": "Dilithium2", "crv": "Dilithium2", "kid": kid, "x": key });
     assert_eq!(listed("?compat=qsl").await, Some(qsl));
     assert_eq!(local.get("/keys/jwks-pqc?compat=other").await.answer().await, "400 api.argument");
-    node.govern(vec![system_items::revoke(bundle.kid())]);
+    node.govern(vec![system_items::revoke(key_list.kid())]);
     assert_eq!([listed("").await, listed("?compat=qsl").await], [None::<Value>, None]);
 }
 

@@ -135,8 +135,8 @@ impl World {
         for tenant in TENANTS {
             for (number, owner) in ["ids", "ids", &format!("waf-{tenant}")].into_iter().enumerate() {
                 let mut account = Account::producer(owner, tenant).ed25519_only();
-                account.key.bundle =
-                    producer(&format!("{tenant}-{number}"), Algorithm::MlDsa44).bundle().clone();
+                account.key.key_list =
+                    producer(&format!("{tenant}-{number}"), Algorithm::MlDsa44).key_list().clone();
                 accounts.push(account);
             }
         }

@@ -68,7 +68,7 @@ impl OpenStreams {
             assert!(message.height == height && message.name != "ended", "{message:?}");
         }
         let foreign = node.event_with(1, |event| event.tenant = "globex".into());
-        self.requests.send(pb::LoadRequest { events: vec![foreign.bytes().to_vec()] }).await.unwrap();
+        self.requests.send(pb::LoadRequest { bundles: vec![foreign.bytes().to_vec()] }).await.unwrap();
         assert_eq!(next(&mut self.load).await.unwrap().unwrap().refused.len(), 1);
     }
 

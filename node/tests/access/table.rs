@@ -255,7 +255,7 @@ async fn call(client: &Client, connection: Connection, call: &str, [event, enrol
             invoke(connection, call, pb::AgentRequest { agent: AGENT.into(), since_height: 0 }).await
         }
         "Submit" => {
-            let item = Some(pb::submit_request::Item::Event(event.bytes().to_vec()));
+            let item = Some(pb::submit_request::Item::Bundle(event.bytes().to_vec()));
             invoke(connection, call, pb::SubmitRequest { item }).await
         }
         _ if call.ends_with("/ServerReflectionInfo") => {

@@ -5,12 +5,13 @@ use std::process::{Command, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh::produce::Producer;
+use cybermesh_fixtures::events::signed_events;
 use cybermesh_ingest::kafka::{Connection, Sender, TopicPartition};
 use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, DeadLetter, Leaf};
-use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::message::pb::event::v1::{self as pb, Event};
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_server::home::open_keys;
 use cybermesh_service::SetupError;
@@ -80,6 +81,17 @@ impl Scene {
         self.producer.sign(event).unwrap()
     }
 
+    /// Signs one bundle, with an event for each type and subject.
+    fn sign_together(&mut self, events: &[(&str, &str)]) -> Vec<u8> {
+        let event = |(event_type, subject): &(&str, &str)| Event {
+            r#type: (*event_type).into(),
+            content_type: "application/json".into(),
+            payload: json!({ "name": "gate" }).to_string().into(),
+            ..finding(subject, 0)
+        };
+        self.producer.sign_bundle(events.iter().map(event)).unwrap()
+    }
+
     fn await_listed(&self, options: &str, result: &str) -> Value {
         let words: Vec<_> = ["dlq", "list"].into_iter().chain(options.split(' ')).collect();
         self.dev.until(&words, |list| list["result"] == result)
@@ -129,6 +141,7 @@ fn dead_letters_are_migrated_retried_with_backoff_and_read_from_the_gateway() {
     forged_seq_used_does_not_displace_a_refused_record(&mut scene);
     forged_dead_letters_do_not_hinder_the_redrive_of_a_rejected_event(&mut scene);
     forged_count_of_attempts_does_not_end_the_retries_unseen(&mut scene);
+    refused_bundle_is_retried_whole_and_its_denied_event_alone(&mut scene);
     control_characters_of_a_forged_code_are_replaced(&scene);
     event_over_its_quota_is_watched_for_a_bounded_time(&mut scene);
     record_of_a_gateways_topic_is_written_again_only_once(&scene);
@@ -166,7 +179,7 @@ fn denied_events_are_migrated_through_two_versions(scene: &mut Scene) -> String 
 
 fn every_view_of_a_migrated_event_names_the_operator(dev: &Dev, event: &str) {
     let keys = open_keys::<SetupError>(&dev.path("ops.key"), || panic!("the key is open")).unwrap();
-    let operator = keys.bundle().kid().to_string();
+    let operator = keys.key_list().kid().to_string();
     let expected = (json!({ "operator": operator, "from_version": 1 }), json!({ "door": "vault-1" }));
     dev.line(&format!("receipt save {event} --out migrated.cmr"));
     let page = dev.get(&format!("/v1/events/{event}?records=true"));
@@ -205,8 +218,11 @@ fn forged_dead_letters_do_not_hinder_the_redrive_of_a_rejected_event(scene: &mut
     scene.await_listed("--status open --code policy.denied", "2 dead letters");
     let forgeries = (1..6).map(|flip| (Code::PolicyDenied, flip));
     for (code, flip) in forgeries.chain([(Code::EventSeqUsed, 0), (Code::EventDatedAhead, 0)]) {
-        let mut original = event.clone();
-        *original.last_mut().unwrap() ^= flip;
+        let mut forged = pb::SignedEvent::decode(event.as_slice()).unwrap();
+        let mut signature = forged.signatures[0].sig.to_vec();
+        signature[0] ^= flip;
+        forged.signatures[0].sig = signature.into();
+        let original = forged.encode_to_vec();
         let outcome = code.number().into();
         let value = DeadLetter { outcome, original, ..DeadLetter::default() }.encode_to_vec();
         let leaf = Some(Leaf { topic: "control.dlq.v1".into(), seq: 1, value, ..Leaf::default() });
@@ -235,6 +251,31 @@ fn forged_count_of_attempts_does_not_end_the_retries_unseen(scene: &mut Scene) {
     assert!(exit == Some(1) && answer["given_up"].to_string().contains("ai.anomalies.v1.dlq/"), "{answer}");
     scene.refuse(TOPIC, &event, code);
     assert_eq!(scene.dev.ask(&retry)["result"], "records written again: 1");
+}
+
+fn refused_bundle_is_retried_whole_and_its_denied_event_alone(scene: &mut Scene) {
+    let (close, open) = ("Door.Close.v1", "Door.Open.v1");
+    let bytes =
+        scene.sign_together(&[(close, "203.0.113.210"), (open, "203.0.113.211"), (close, "203.0.113.212")]);
+    let ids = Vec::from_iter(signed_events(&bytes).iter().map(|event| event.id().to_string()));
+    scene.refuse(TOPIC, &bytes, Code::AuthzDenyType);
+    let listed = &scene.await_listed("--code authz.deny.type", "1 dead letter")["dead_letters"][0];
+    assert_eq!(listed["subject"], "ip 203.0.113.210 and 2 more");
+    let shown = scene.dev.line(&format!("dlq show {}", listed["name"].as_str().unwrap()));
+    assert_eq!(shown["events"][2]["event"], ids[2], "{shown}");
+
+    scene.dev.expect("dlq retry --all --code authz.deny.type", "result", "records written again: 1");
+    for (id, outcome) in ids.iter().zip(["event.applied", "policy.denied", "event.applied"]) {
+        scene.dev.until(&["event", "why", id], |why| why["outcome"] == outcome);
+    }
+    let denied = scene.dev.until(&["dlq", "list", "--code", "policy.denied"], |list| {
+        list["dead_letters"][0]["event"] == ids[1]
+    });
+    let name = denied["dead_letters"][0]["name"].as_str().unwrap();
+    let answer =
+        scene.dev.line(&format!("dlq retry {name} --key ops.key --migrate-to 3 --transforms gateway.toml"));
+    assert_eq!(redrives(&answer, "redrive.applied"), 1, "{answer}");
+    scene.await_listed("--code authz.deny.type --status applied", "1 dead letter");
 }
 
 fn control_characters_of_a_forged_code_are_replaced(scene: &Scene) {

@@ -5,6 +5,8 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
+use cybermesh_proto::receipt::Receipt;
+use cybermesh_proto::wire::decode_canonical;
 use serde_json::{Value, json};
 
 use super::{Dev, TIMEOUT};
@@ -180,12 +182,15 @@ fn bad_records_leave_the_rest_of_a_batch_alone(dev: &Dev, gateway: &Gateway) {
     assert!(matches!(status, 200 | 202), "{report}");
     assert_eq!((&report["records"], &report["refusals"][1]["record"]), (&json!(780), &json!(4)), "{report}");
 
-    // A source finishes its requests in order.
+    // A source numbers its requests in order.
     let array = format!(r#"[{valid}, {{"subject": "203.0.113.9", "type": "Rule.Deny.v1"}}, {{}}, {valid}]"#);
     let (status, report) = gateway.request("/alerts", JSON, &array);
     let counts = ["filtered", "refused", "pending", "outcomes"].map(|name| report[name].clone());
     assert_eq!((status, json!(counts)), (200, json!([1, 1, 0, { "event.applied": 2 }])), "{report}");
     assert_eq!((&report["refusals"][0]["record"], &report["events"][1]["record"]), (&json!(1), &json!(3)));
+    dev.line(&format!("receipt save {} --out bundled.cmr", report["events"][1]["id"].as_str().unwrap()));
+    let receipt: Receipt = decode_canonical(&fs::read(dev.path("bundled.cmr")).unwrap()).unwrap();
+    assert!(receipt.leaf.item.event().unwrap().seal().count() >= 2, "the events of a request share a bundle");
     assert_eq!(gateway.request("/alerts", JSON, "{}").0, 200, "a filtered record is a success");
     assert_eq!(next_seq(dev), first_seq + 262);
 }

@@ -13,8 +13,8 @@ const WEB: &str = r#"policy:
 
 /// Waits until each series of the first node meets the condition, which gets the value and the expected number.
 fn until_all(dev: &Dev, series: &[(&str, f64)], condition: fn(&f64, &f64) -> bool) {
-    dev.until_line("debug bundle --out - --home node-1", |bundle| {
-        let lines = bundle["metrics"].as_array().unwrap();
+    dev.until_line("debug report --out - --home node-1", |report| {
+        let lines = report["metrics"].as_array().unwrap();
         series.iter().all(|(name, expected)| {
             let prefix = format!("cybermesh_{name} ");
             let value = lines.iter().find_map(|line| line.as_str()?.strip_prefix(&prefix)?.parse().ok());

@@ -42,7 +42,7 @@ async fn home_continues_the_snapshot_and_has_only_one_first_boot() {
         let stores = home.stores().unwrap();
         assert_eq!((stores.found.first_boot, stores.lost.is_set()), (first_boot, !first_boot));
         let state = stores.state.reader();
-        let producer = ProducerId { tenant: "acme", kid: node.producer.bundle().kid() };
+        let producer = ProducerId { tenant: "acme", kid: node.producer.key_list().kid() };
         assert_eq!(installed["state_root"], state.newest().state_root.to_string());
         assert_eq!([4, 5].map(|seq| is_used(state, producer, 0, seq).unwrap()), [true, false]);
     }

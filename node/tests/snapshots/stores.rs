@@ -62,7 +62,7 @@ impl Target {
         let batches = node.engine.state.batches(decided.height).unwrap();
         let bodies = batches.iter().map(|batch| node.payload.batch(&batch.id).unwrap().unwrap());
         let bodies: Vec<_> =
-            bodies.map(|bytes| DecodedBatch::new(decode_canonical(&bytes).unwrap()).unwrap()).collect();
+            bodies.map(|bytes| DecodedBatch::new(&decode_canonical(&bytes).unwrap()).unwrap()).collect();
         let parent = Parent::of(&store.reader().decision(store.reader().newest().height).unwrap().unwrap());
         let applied = apply(&*store, &self.chain, &Fast, &parent, &header, &bodies).unwrap();
         assert_eq!(applied.decision, *decided);

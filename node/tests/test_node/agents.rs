@@ -36,7 +36,7 @@ pub struct Agent {
 
 impl Agent {
     pub fn kid(&self) -> Kid {
-        self.key.bundle().kid()
+        self.key.key_list().kid()
     }
 
     pub fn token(&self) -> String {
@@ -55,7 +55,7 @@ impl Node {
     /// Issues a ticket for 1,000 agents that outlasts the test, and returns its key.
     pub fn issue_ticket(&mut self, scope: &str, peers: bool) -> NamedSigner {
         let ticket = key(&format!("ticket of {scope}"));
-        self.govern(vec![issue_ticket(ticket.bundle(), scope, 1000, now_ms() + 86_400_000, peers)]);
+        self.govern(vec![issue_ticket(ticket.key_list(), scope, 1000, now_ms() + 86_400_000, peers)]);
         ticket
     }
 
@@ -65,7 +65,8 @@ impl Node {
 
     pub fn enrolment(&self, ticket: &NamedSigner, agent: &Agent) -> Item {
         let attributes = [("mesh_ip", "10.42.0.7")];
-        let event = enrolment(&self.genesis, ticket.bundle().kid(), &agent.key, &agent.path, &attributes, 1);
+        let event =
+            enrolment(&self.genesis, ticket.key_list().kid(), &agent.key, &agent.path, &attributes, 1);
         ItemKind::Event.item(signed(&event, ticket)).unwrap()
     }
 

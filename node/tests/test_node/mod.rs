@@ -5,6 +5,7 @@
 pub mod agents;
 pub mod rights;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use cybermesh_client::Endpoint;
@@ -13,7 +14,7 @@ use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
-use cybermesh_fixtures::events::{anomaly, signed};
+use cybermesh_fixtures::events::{anomaly, bundle};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
 use cybermesh_proto::consensus::*;
@@ -26,7 +27,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
-use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Height, TimeUs, ValidatorIndex};
+use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Height, ItemId, TimeUs, ValidatorIndex};
 use cybermesh_server::access::AccessSettings;
 use cybermesh_server::api::{Shared, bind, serve};
 use cybermesh_server::audit::Recorder;
@@ -62,7 +63,7 @@ pub struct Node {
 
 /// Builds a genesis whose only producer can trigger rules without corroboration.
 fn first(members: &[Member], producer: &NamedSigner) -> TrustedGenesis {
-    let plain = genesis(members, Scheme::Ed25519, &[(producer.bundle(), "det-1")]);
+    let plain = genesis(members, Scheme::Ed25519, &[(producer.key_list(), "det-1")]);
     let registry = plain.registry.iter().cloned().map(|mut key| {
         key.standing_bp = 10_000;
         key.reach = Reach { denies_alone: true, all_tenants: true };
@@ -143,12 +144,20 @@ impl Node {
     }
 
     pub fn event_with(&self, seq: u64, change: impl Fn(&mut Event)) -> Item {
-        let mut event = anomaly(&self.producer, seq);
-        (event.severity_id, event.confidence_bp) = (6, 10_000);
-        event.entity_value = "203.0.113.7".into();
-        event.created_at_ms = cybermesh_fixtures::cluster::GENESIS_TIME_US / 1000 + seq;
-        change(&mut event);
-        ItemKind::Event.item(signed(&event, &self.producer)).unwrap()
+        self.bundle_with(seq..=seq, change)
+    }
+
+    /// Returns a bundle of the producer's events with these numbers.
+    pub fn bundle_with(&self, seqs: RangeInclusive<u64>, change: impl Fn(&mut Event)) -> Item {
+        let event = |seq| {
+            let mut event = anomaly(&self.producer, seq);
+            (event.severity_id, event.confidence_bp) = (6, 10_000);
+            event.entity_value = "203.0.113.7".into();
+            event.created_at_ms = cybermesh_fixtures::cluster::GENESIS_TIME_US / 1000 + seq;
+            change(&mut event);
+            event
+        };
+        ItemKind::Event.item(bundle(&self.producer, &Vec::from_iter(seqs.map(event)))).unwrap()
     }
 
     /// Returns a governance transaction signed by two of the three administrators.
@@ -164,7 +173,7 @@ impl Node {
         let message = pae(Domain::GOVERNANCE, &transaction);
         let signatures_of = |name: &str| {
             let named = NamedSigner::validator(name);
-            signature_list(named.bundle().kid(), named.sign(&message).unwrap())
+            signature_list(named.key_list().kid(), named.sign(&message).unwrap())
         };
         let mut signatures: Vec<_> = ["admin-1", "admin-2"].into_iter().flat_map(signatures_of).collect();
         signatures.sort_by(|a, b| (&a.kid, a.alg).cmp(&(&b.kid, b.alg)));
@@ -205,7 +214,7 @@ impl Node {
         let encoded = encode_canonical(&block);
         payloads.push(Payload::Block(block.header.height, id, &encoded));
         self.payload.put(&payloads).unwrap();
-        let ready: Vec<_> = batches.into_iter().map(|batch| DecodedBatch::new(batch).unwrap()).collect();
+        let ready: Vec<_> = batches.iter().map(|batch| DecodedBatch::new(batch).unwrap()).collect();
         let applied = apply(&self.store, &self.chain, &Fast, &self.parent, &block.header, &ready).unwrap();
         let batches = references.as_slice();
         let commit = Commit {
@@ -307,7 +316,7 @@ impl Node {
             epoch: self.committee.epoch,
             batch_seq: BatchSeq::new(self.parent.height.get() + 1),
             reg: self.anchor.height,
-            count: Count::new(items.len() as u64),
+            count: Batch::transaction_count(&items),
             bytes: Batch::item_bytes(&items),
             root: Batch::root(&items),
         };
@@ -383,8 +392,16 @@ fn admit(submission: Submission) -> Option<Item> {
     let id = item.identity();
     let admitted = id.is_ok();
     // The submitter may have disconnected.
-    drop(submission.answer.send(id.map(|id| Admitted { id, known: false })));
+    drop(submission.answer.send(id.map(|id| Admitted { id, ids: ids_of(&item), known: false })));
     admitted.then_some(item)
+}
+
+/// Returns the IDs under which the transactions of a valid item get their outcomes.
+pub fn ids_of(item: &Item) -> Vec<ItemId> {
+    match item.bundle() {
+        Some(bundle) => bundle.events().iter().map(|event| event.id()).collect(),
+        None => vec![item.identity().unwrap()],
+    }
 }
 
 fn reference(batch: &Batch) -> BatchRef {

@@ -1,10 +1,10 @@
 //! Reports on a receipt, and verifies the reply about an item with its outbound records.
 
 use cybermesh_executor::chain::{TOPICS, Topic};
-use cybermesh_proto::consensus::{Decision, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, Item, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::Genesis;
-use cybermesh_proto::keys::{KeyBundle, Scheme};
+use cybermesh_proto::keys::{KeyList, Scheme};
 use cybermesh_proto::message::pb::control::v1::{DeadLetter, EventRecord, PolicyRule, Reputation};
 use cybermesh_proto::message::{check_record, record_from_bytes};
 use cybermesh_proto::receipt::{DecisionProof, Receipt};
@@ -35,7 +35,7 @@ const STAGES: [(&str, &[Step]); 6] = [
 /// Returns the steps of a receipt, and its facts if it is valid.
 pub(crate) fn report(request: Fields<'_>, bytes: &[u8]) -> Result<Value, Refusal> {
     let chain = ChainId(request.digest("genesis")?);
-    let producer: Option<KeyBundle> =
+    let producer: Option<KeyList> =
         request.hex("producer")?.map(|bytes| decode_canonical(&bytes)).transpose()?;
     let memory = request.hex("memory")?.map(|bytes| EpochMemory::from_bytes(&bytes, chain)).transpose();
     let (result, steps) = match memory {
@@ -89,6 +89,10 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         let signed = certificate.attestations.signers.iter().any(|signer| signer.as_usize() == index);
         object!({ "name": validator.name.as_str(), "signed": signed })
     });
+    let event = match &receipt.leaf.item {
+        Item::Event(bytes) => Some(SignedEvent::decode_in_leaf(&bytes.share())?),
+        other => other.event(),
+    };
     let item = receipt.leaf.item.bytes();
     let item_start = bytes.windows(item.len().max(1)).position(|window| window == item).unwrap_or_default();
     let retired_epoch = match verified.assurance {
@@ -112,7 +116,8 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         "item": verified.item.to_string(),
         "item_offset": item_start + item.len() / 2,
         "outcome": views::outcome(verified.outcome),
-        "event": receipt.leaf.item.event().as_ref().map(views::event),
+        "event": event.as_ref().map(views::event),
+        "payload_left_out": verified.payload_left_out,
         "index": verified.index.get(),
         "path_length": receipt.path.len(),
         "height": verified.height.get(),
@@ -148,7 +153,7 @@ pub(crate) fn item(light_client: &LightClient, request: Fields<'_>) -> Result<Va
     let set = validators(&receipt, light_client.genesis().genesis(), verified.epoch);
     let block = check_block(&request.get("block").bytes("block")?, decision)?;
     let event = receipt.leaf.item.event();
-    let ids = [verified.item, event.as_ref().map_or(verified.item, SignedEvent::id)];
+    let ids = [verified.item, event.as_ref().map_or(verified.item, |event| event.id())];
     let records = reply.list("records").map(|one| record(&one.bytes("record")?, &ids, decision));
     let value = object!({
         "id": verified.item.to_string(),

@@ -70,7 +70,8 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
     let event = signed.event();
     let trace = event.trace.clone().unwrap_or_default();
     let encrypted = event.encryption.is_some();
-    let payload_text = if encrypted { None } else { str::from_utf8(&event.payload).ok() };
+    let payload_text =
+        if encrypted || signed.is_payload_left_out() { None } else { str::from_utf8(&event.payload).ok() };
     let custody = event
         .custody
         .iter()
@@ -102,7 +103,7 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
         "payload_text": payload_text,
         "payload_bytes": event.payload.len(),
         "encrypted": encrypted,
-        "algorithms": signed.algorithms().map(|algorithm| algorithm.name()).collect::<Value>(),
+        "algorithms": signed.seal().algorithms().map(|algorithm| algorithm.name()).collect::<Value>(),
         "resource": event.resource.as_str(),
         "device_id": event.device_id.as_str(),
         "user": trace.user,
@@ -112,7 +113,7 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
         "clearance": event.clearance,
         "layer": event.layer,
         "tlp": (1..).zip(TLP).find(|(number, _)| *number == event.tlp).map(|(_, name)| name),
-        "enforcement": signed_view(event),
+        "enforcement": if signed.is_payload_left_out() { Value::Null } else { signed_view(event) },
         "custody": custody.collect::<Value>(),
     })
 }

@@ -12,7 +12,7 @@ use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound::name;
 use cybermesh_executor::rows::{Origin, RuleAction};
 use cybermesh_proto::audit::{AgentChange, AuditLeaf, Reachability};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::{BareEvent, SignedEvent};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::scope::Scope;
@@ -46,18 +46,19 @@ pub fn record(height: Height, time_ms: u64, index: u32, leaf: &control::Leaf) ->
         record_id: format!("{height}-{index}"),
         time_ms,
         time: utc_from_ms(time_ms),
-        ..topic.and_then(|topic| content(topic, &leaf.value)).unwrap_or_default()
+        ..topic.and_then(|topic| content(topic, leaf)).unwrap_or_default()
     })
 }
 
 /// Returns a record with only the members that depend on the topic.
-fn content(topic: Topic, value: &[u8]) -> Option<Record> {
+fn content(topic: Topic, leaf: &control::Leaf) -> Option<Record> {
+    let value = leaf.value.as_slice();
     let mut found = Record::default();
     match topic {
         Topic::Events => {
             let record = control::EventRecord::decode(value).ok()?;
             found.decided = Some(decided(&record.event_id, record.outcome));
-            found.event = applied_event(&record).as_ref().map(event_with_data);
+            found.event = applied_event(leaf, &record).as_ref().map(event_with_data);
             if let Some(control::Subject { kind, value }) = record.subject {
                 found.subject = Some(Subject { kind, value });
             }
@@ -92,34 +93,34 @@ pub fn outcome(number: u16) -> Outcome {
 }
 
 /// Returns the event of a record as it took effect.
-fn applied_event(record: &control::EventRecord) -> Option<SignedEvent> {
-    let signed = SignedEvent::decode(&record.signed_event).ok()?;
-    let Some(migration) = &record.migration else { return Some(signed) };
-    signed.migrate(Kid(Digest::from_slice(&record.migrated_by)?), migration).ok()
+fn applied_event(leaf: &control::Leaf, record: &control::EventRecord) -> Option<BareEvent> {
+    let bare = BareEvent::decode(leaf.event.clone()).ok()?;
+    let Some(migration) = &record.migration else { return Some(bare) };
+    bare.migrate(Kid(Digest::from_slice(&record.migrated_by)?), migration).ok()
 }
 
 fn encoded_event(bytes: &[u8]) -> Option<types::Event> {
-    SignedEvent::decode(bytes).ok().as_ref().map(event_with_data)
+    SignedEvent::decode(bytes).ok().as_deref().map(event_with_data)
 }
 
 /// Renders the event of a record. The field `data` exists only if the payload is readable JSON.
-fn event_with_data(signed: &SignedEvent) -> types::Event {
-    types::Event { data: data(signed.event()), ..event(signed) }
+fn event_with_data(bare: &BareEvent) -> types::Event {
+    types::Event { data: data(bare.event()), ..event(bare) }
 }
 
 /// Renders an event without parsing its payload, so that a caller can keep the events of a whole block.
 #[must_use]
-pub fn event(signed: &SignedEvent) -> types::Event {
-    let event = signed.event();
+pub fn event(bare: &BareEvent) -> types::Event {
+    let event = bare.event();
     let ids = event.trace.clone().unwrap_or_default();
     types::Event {
-        id: signed.id().to_string(),
+        id: bare.id().to_string(),
         r#type: event.r#type.clone(),
         schema_version: event.schema_version,
         network: event.network.clone(),
         tenant: event.tenant.clone(),
-        producer: signed.producer().to_string(),
-        migration: signed.migrated().map(|mark| types::Migration {
+        producer: bare.producer().to_string(),
+        migration: bare.migrated().map(|mark| types::Migration {
             operator: mark.operator.to_string(),
             from_version: mark.from_version,
         }),
@@ -260,11 +261,10 @@ pub fn utc_from_ms(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_executor::outbound::leaf_of_item;
+    use cybermesh_executor::outbound::leaf_of_event;
     use cybermesh_fixtures::cluster::producer;
-    use cybermesh_fixtures::events::{anomaly, signed};
+    use cybermesh_fixtures::events::{anomaly, bundle, signed_events};
     use cybermesh_proto::audit::AuditEntry;
-    use cybermesh_proto::consensus::ItemKind;
     use cybermesh_proto::hash::sha256;
     use cybermesh_proto::keys::Algorithm;
     use cybermesh_proto::message::pb::event::v1::{Encryption, Label};
@@ -274,13 +274,12 @@ mod tests {
     use super::*;
 
     fn rendered(topic: Topic, value: Vec<u8>) -> Value {
+        rendered_leaf(topic, control::Leaf { value, ..control::Leaf::default() })
+    }
+
+    fn rendered_leaf(topic: Topic, leaf: control::Leaf) -> Value {
         let topic = name(topic as u16).into();
-        record(
-            Height::new(7),
-            1500,
-            2,
-            &control::Leaf { topic, partition: 1, seq: 9, key: Vec::new(), value },
-        )
+        record(Height::new(7), 1500, 2, &control::Leaf { topic, partition: 1, seq: 9, ..leaf })
     }
 
     /// Renders the executor's record about an event.
@@ -289,8 +288,8 @@ mod tests {
         let labels = vec![Label { name: "service".into(), value: "ssh".into() }];
         let title = "Port scan".into();
         let event = Event { layer: 3, tlp: 4, trace: None, labels, title, ..anomaly(&producer, 1) };
-        let item = ItemKind::Event.item(signed(&event, &producer)).unwrap();
-        rendered(topic, leaf_of_item(topic as u16, &item, outcome.number(), 1500).unwrap().1)
+        let events = signed_events(&bundle(&producer, &[event, anomaly(&producer, 2)]));
+        rendered_leaf(topic, leaf_of_event(topic as u16, &events[0], outcome.number(), 1500).unwrap())
     }
 
     #[test]

@@ -13,6 +13,8 @@ const DOMAIN: &str = "cybermesh";
 const ERROR_INFO: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 /// The entry of the `ErrorInfo`'s metadata that carries [`Refusal::retry_after_ms`].
 const RETRY_AFTER_MS: &str = "retry_after_ms";
+/// The entry that carries [`Refusal::event`].
+const EVENT: &str = "event";
 
 /// The `google.rpc.Status` message, which standard gRPC tools can decode.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -50,7 +52,9 @@ pub fn from_refusal(refusal: &Refusal) -> Status {
     let code = refusal.code;
     let metadata = [("number", code.number().to_string()), ("remedy", code.remedy().to_owned())];
     let wait = refusal.retry_after_ms.map(|ms| (RETRY_AFTER_MS, ms.to_string()));
-    let metadata = metadata.into_iter().chain(wait).map(|(key, value)| (key.to_owned(), value)).collect();
+    let event = refusal.event.map(|index| (EVENT, index.to_string()));
+    let entries = metadata.into_iter().chain(wait).chain(event);
+    let metadata = entries.map(|(key, value)| (key.to_owned(), value)).collect();
     let info = ErrorInfo { reason: code.name().to_owned(), domain: DOMAIN.to_owned(), metadata };
     let details = vec![Any { type_url: ERROR_INFO.to_owned(), value: info.encode_to_vec() }];
     let grpc = kind(code);
@@ -67,14 +71,21 @@ pub fn to_refusal(status: &Status) -> Option<Refusal> {
     let number = info.metadata.get("number").filter(|_| info.domain == DOMAIN)?;
     let code = Code::from_number(number.parse().ok()?)?;
     let retry_after_ms = info.metadata.get(RETRY_AFTER_MS).and_then(|ms| ms.parse().ok());
-    Some(Refusal { retry_after_ms, ..Refusal::new(code, status.message().to_owned()) })
+    let event = info.metadata.get(EVENT).and_then(|index| index.parse().ok());
+    Some(Refusal { retry_after_ms, event, ..Refusal::new(code, status.message().to_owned()) })
 }
 
-/// Encodes the refusal of the event with this number in a stream.
+/// Encodes the refusal of the bundle with this number in a stream.
 #[must_use]
-pub fn refused(number: u64, Refusal { code, note, retry_after_ms }: Refusal) -> pb::Refused {
+pub fn refused(number: u64, Refusal { code, note, retry_after_ms, event }: Refusal) -> pb::Refused {
     let retry_after_ms = retry_after_ms.unwrap_or(0);
-    pb::Refused { number, code: code.number().into(), note: note.into_owned(), retry_after_ms }
+    pb::Refused {
+        number,
+        code: code.number().into(),
+        note: note.into_owned(),
+        retry_after_ms,
+        event: event.map(u32::from),
+    }
 }
 
 /// Maps a code to the gRPC code that tells a generic client whether and where to retry.
@@ -123,6 +134,14 @@ mod tests {
             let refusal = Refusal::new(*code, "because");
             assert_eq!(to_refusal(&from_refusal(&refusal)), Some(refusal));
         }
+    }
+
+    #[test]
+    fn refusal_keeps_its_wait_and_its_event() {
+        let refusal =
+            Refusal { retry_after_ms: Some(5), ..Refusal::new(Code::QuotaExceeded, "").at_event(0, 2) };
+        assert_eq!(refused(1, refusal.clone()).event, Some(0));
+        assert_eq!(to_refusal(&from_refusal(&refusal)), Some(refusal));
     }
 
     #[test]

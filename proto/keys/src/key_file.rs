@@ -82,7 +82,7 @@ pub fn open_key_file(path: &Path, passphrase: &str) -> Result<KeySet, KeyError> 
 
 /// Encrypts the keys and returns the text of a key file.
 pub fn key_text(keys: &KeySet, passphrase: &str) -> Result<String, KeyError> {
-    let (role, kid) = (keys.role().as_str(), keys.bundle().kid());
+    let (role, kid) = (keys.role().as_str(), keys.key_list().kid());
     let checksum = checksum(keys.role(), keys.keys())?;
     let mut text = format!("{TITLE}\nversion: 1\nrole: {role}\nkid: {kid}\nseal: {checksum}\n");
     for (purpose, seed) in keys.keys() {
@@ -136,7 +136,7 @@ pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
         return Err(KeyError::format("the role, uses or keys do not match the `seal` line"));
     }
     let set = KeySet::new(role, keys)?;
-    if set.bundle().kid() == kid {
+    if set.key_list().kid() == kid {
         Ok(set)
     } else {
         Err(KeyError::format("the keys do not match the `kid` line"))

@@ -1,7 +1,10 @@
 //! The private keys of one owner, each with its purpose.
 
+use cybermesh_proto::ItemId;
 use cybermesh_proto::consensus::Validator;
-use cybermesh_proto::keys::{Algorithm, KeyBundle};
+use cybermesh_proto::event::Nonce;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::wire::{Fixed, Text};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -31,7 +34,7 @@ pub enum KeyRole {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Use {
-    /// Signs the owner's messages. These keys form the bundle and determine its kid.
+    /// Signs the owner's messages. These keys form the key list and determine its kid.
     Sign,
     /// Cosigns checkpoints.
     Checkpoint,
@@ -43,7 +46,7 @@ pub enum Use {
 pub struct KeySet {
     role: KeyRole,
     keys: Vec<(Use, Seed)>,
-    bundle: KeyBundle,
+    key_list: KeyList,
     signing: Vec<SigningKey>,
 }
 
@@ -107,9 +110,9 @@ impl KeySet {
         }
         let signs = keys.iter().filter(|(purpose, _)| *purpose == Use::Sign).map(|(_, seed)| seed);
         let public = signs.clone().map(|seed| Ok((seed.algorithm(), seed.public_key()?)));
-        let bundle = KeyBundle::new(public.collect::<Result<_, KeyError>>()?)?;
+        let key_list = KeyList::new(public.collect::<Result<_, KeyError>>()?)?;
         let signing = signs.map(Seed::expand).collect::<Result<_, _>>()?;
-        Ok(Self { role, keys, bundle, signing })
+        Ok(Self { role, keys, key_list, signing })
     }
 
     /// Returns the owner's role.
@@ -131,6 +134,15 @@ impl KeySet {
     pub fn sign_half(&self, algorithm: Algorithm, message: &[u8]) -> Result<Vec<u8>, SignError> {
         let key = self.signing.iter().find(|key| key.algorithm() == algorithm);
         Ok(key.ok_or(SignError::Missing(algorithm.name()))?.sign(message)?)
+    }
+
+    /// Derives the nonce of an event from the secret seeds. The event gets the same nonce in every bundle.
+    #[must_use]
+    pub fn nonce(&self, event: ItemId) -> Nonce {
+        let mut parts: Vec<&[u8]> = vec![b"cybermesh event nonce 1", event.0.as_bytes()];
+        parts.extend(self.keys.iter().map(|(_, seed)| seed.expose().as_slice()));
+        let hash = sha256(&parts);
+        std::array::from_fn(|index| hash.as_bytes()[index])
     }
 
     /// The entry of these keys in a validator set.
@@ -170,8 +182,8 @@ fn fixed<const N: usize>(bytes: &[u8]) -> Result<Fixed<N>, KeyError> {
 }
 
 impl Signer for KeySet {
-    fn bundle(&self) -> &KeyBundle {
-        &self.bundle
+    fn key_list(&self) -> &KeyList {
+        &self.key_list
     }
 
     fn sign(&self, message: &[u8]) -> Result<Vec<(Algorithm, Vec<u8>)>, SignError> {
@@ -181,6 +193,6 @@ impl Signer for KeySet {
 
 impl std::fmt::Debug for KeySet {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "KeySet({}, {})", self.role.as_str(), self.bundle.kid())
+        write!(formatter, "KeySet({}, {})", self.role.as_str(), self.key_list.kid())
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use cybermesh_proto::consensus::Validator;
-use cybermesh_proto::keys::{Algorithm, KeyBundle};
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use serde::{Deserialize, Serialize};
 
 use crate::key_set::validator_of;
@@ -49,15 +49,15 @@ impl PublicKeys {
             key: hex::encode(key),
         };
         let public = keys.public_keys()?.into_iter().map(entry).collect();
-        Ok(Self { version: 1, role: keys.role(), kid: keys.bundle().kid().to_string(), keys: public })
+        Ok(Self { version: 1, role: keys.role(), kid: keys.key_list().kid().to_string(), keys: public })
     }
 
-    /// Returns the bundle of signing keys, and fails if the bundle does not match `kid`.
-    pub fn bundle(&self) -> Result<KeyBundle, KeyError> {
+    /// Returns the key list of signing keys, and fails if the key list does not match `kid`.
+    pub fn key_list(&self) -> Result<KeyList, KeyError> {
         let signs = self.decoded()?.into_iter().filter(|(purpose, ..)| *purpose == Use::Sign);
-        let bundle = KeyBundle::new(signs.map(|(_, algorithm, key)| (algorithm, key)).collect())?;
-        if bundle.kid().to_string() == self.kid {
-            Ok(bundle)
+        let key_list = KeyList::new(signs.map(|(_, algorithm, key)| (algorithm, key)).collect())?;
+        if key_list.kid().to_string() == self.kid {
+            Ok(key_list)
         } else {
             Err(KeyError::format("the keys do not match the kid"))
         }
@@ -65,7 +65,7 @@ impl PublicKeys {
 
     /// Returns the entry for a validator set, and fails if the signing keys do not match `kid`.
     pub fn validator(&self, name: &str) -> Result<Validator, KeyError> {
-        self.bundle()?;
+        self.key_list()?;
         validator_of(name, &self.decoded()?)
     }
 
@@ -90,7 +90,7 @@ pub fn read_public_file(path: &Path) -> Result<PublicKeys, KeyError> {
     public_from_json(&fs::read(path).map_err(io)?)
 }
 
-/// Parses a public key file. [`PublicKeys::bundle`] checks that the keys match the kid.
+/// Parses a public key file. [`PublicKeys::key_list`] checks that the keys match the kid.
 pub fn public_from_json(bytes: &[u8]) -> Result<PublicKeys, KeyError> {
     let keys: PublicKeys = serde_json::from_slice(bytes)
         .map_err(|error| KeyError::format(format!("invalid public key file: {error}")))?;

@@ -2,7 +2,7 @@
 
 use cybermesh_proto::ValidatorIndex;
 use cybermesh_proto::consensus::{Signed, Statement};
-use cybermesh_proto::keys::{Algorithm, KeyBundle, Scheme, ValidatorSignature};
+use cybermesh_proto::keys::{Algorithm, KeyList, Scheme, ValidatorSignature};
 
 use crate::KeyError;
 
@@ -17,12 +17,12 @@ pub enum SignError {
     Missing(&'static str),
 }
 
-/// Signs with every key of one bundle. Signing may block, so the pure state machines never call a signer.
+/// Signs with every key of one key list. Signing may block, so the pure state machines never call a signer.
 pub trait Signer: Send + Sync {
     /// The public keys.
-    fn bundle(&self) -> &KeyBundle;
+    fn key_list(&self) -> &KeyList;
 
-    /// Returns one signature for each key of the bundle, ascending by algorithm.
+    /// Returns one signature for each key of the key list, ascending by algorithm.
     fn sign(&self, message: &[u8]) -> Result<Vec<(Algorithm, Vec<u8>)>, SignError>;
 }
 

@@ -6,8 +6,8 @@ use super::{Committee, Item, Signed, Slotted, Statement};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{SignatureCheck, ValidatorSignature};
-use crate::limits::{BATCH_BYTES_MAX, BATCH_ITEMS_MAX};
-use crate::merkle::{leaf_hash_of, root_of};
+use crate::limits::{BATCH_BYTES_MAX, BATCH_TRANSACTIONS_MAX};
+use crate::merkle::root_of;
 use crate::refusal::ensure;
 use crate::wire::{Checked, List, Wire, encode_canonical};
 use crate::{BatchId, BatchSeq, ChainId, Code, Count, Digest, Epoch, Height, Refusal, ValidatorIndex};
@@ -25,11 +25,11 @@ pub struct BatchHeader {
     pub batch_seq: BatchSeq,
     /// The certified height whose key registry the items were validated against.
     pub reg: Height,
-    /// The number of items.
+    /// The number of transactions: the events of the bundles, and the other items.
     pub count: Count,
     /// The sum of the items' bytes.
     pub bytes: Count,
-    /// RFC 6962 root over the items' encodings `[kind, bytes]`.
+    /// RFC 6962 root over `[kind, bytes]` of each item, with the hash of its seal as the bytes of a bundle.
     pub root: Digest,
 }
 
@@ -41,7 +41,7 @@ pub struct Batch {
     /// The author's signature over the header.
     pub signature: ValidatorSignature,
     /// The items, as they were received.
-    pub items: List<Item, BATCH_ITEMS_MAX>,
+    pub items: List<Item, BATCH_TRANSACTIONS_MAX>,
 }
 
 /// A block's reference to a batch.
@@ -67,7 +67,13 @@ impl Batch {
     /// Computes the value of [`BatchHeader::root`] for these items.
     #[must_use]
     pub fn root(items: &[Item]) -> Digest {
-        root_of(&items.iter().map(leaf_hash_of).collect::<Vec<_>>())
+        root_of(&items.iter().map(Item::leaf_in_batch).collect::<Vec<_>>())
+    }
+
+    /// Computes the value of [`BatchHeader::count`] for these items.
+    #[must_use]
+    pub fn transaction_count(items: &[Item]) -> Count {
+        Count::new(items.iter().map(|item| item.transaction_count() as u64).sum())
     }
 
     /// The sum of the items' bytes.
@@ -121,17 +127,20 @@ impl Wire for Batch {
     const NAME: &'static str = "batch";
     /// The limit covers the items' bytes, 8 bytes of framing per item, and 8 KiB for the header and its
     /// signature.
-    const BYTES_MAX: usize = BATCH_BYTES_MAX + 8 * BATCH_ITEMS_MAX + 8 * 1024;
+    const BYTES_MAX: usize = BATCH_BYTES_MAX + 8 * BATCH_TRANSACTIONS_MAX + 8 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let header = &self.header;
-        let counted = u64::try_from(self.items.len()).ok().map(Count::new) == Some(header.count)
-            && Self::item_bytes(&self.items) == header.bytes;
+        let fits = header.bytes.get() <= BATCH_BYTES_MAX as u64
+            && header.count.get() <= BATCH_TRANSACTIONS_MAX as u64;
+        ensure(fits, Code::BatchItems, || "the items exceed the limits of a batch".into())?;
+        // Counting decodes the bundles, so it stops at the number that the header claims.
+        let count_down = |left: u64, item: &Item| left.checked_sub(item.transaction_count() as u64);
+        let counted = Self::item_bytes(&self.items) == header.bytes
+            && self.items.iter().try_fold(header.count.get(), count_down) == Some(0);
         ensure(counted, Code::BatchItems, || {
-            "the item count or byte count does not match the header".into()
+            "the number of transactions or bytes does not match the header".into()
         })?;
-        let fits = usize::try_from(header.bytes.get()).is_ok_and(|bytes| bytes <= BATCH_BYTES_MAX);
-        ensure(fits, Code::BatchItems, || "the items exceed the size limit of a batch".into())?;
         ensure(!self.items.is_empty(), Code::BatchItems, || "the batch is empty".into())?;
         ensure(Self::root(&self.items) == header.root, Code::BatchItems, || {
             "the items do not match the root in the header".into()

@@ -43,7 +43,7 @@ pub use evidence::{Evidence, Pair};
 pub use header::{Anchor, Header};
 pub use heartbeat::{Heartbeat, HeartbeatStatement};
 pub use index_set::IndexSet;
-pub use item::{Item, ItemKind};
+pub use item::{EventBytes, Item, ItemKind};
 pub use proposal::{Proposal, ProposalStatement};
 pub use quorum::{check_quorum, faults, quorum};
 pub use recovery::{
@@ -57,3 +57,5 @@ pub use validator_set::ValidatorSet;
 pub use vote::{Qc, Vote, VoteStatement};
 
 pub use crate::keys::Validator;
+
+pub(crate) use item::UNDECODABLE_TAG;

@@ -3,11 +3,11 @@
 
 use prost::Message as _;
 
-use super::SignedEvent;
+use super::BareEvent;
 use crate::domain::Domain;
 use crate::hash::sha256;
-use crate::keys::{KeyBundle, SignatureCheck};
-use crate::message::check_by_bundle;
+use crate::keys::{KeyList, SignatureCheck};
+use crate::message::check_by_keys;
 use crate::message::pb::event::v1::CustodyHop;
 use crate::pae::pae;
 use crate::wire::encode_canonical;
@@ -23,25 +23,25 @@ pub fn custody_statement(content: &Digest, before: Option<&CustodyHop>, hop: &Cu
     pae(Domain::CUSTODY, &encode_canonical(&(content, before, kid, hop.at_ms, note)))
 }
 
-impl SignedEvent {
+impl BareEvent {
     /// Verifies every hop with the keys that `custodian` returns. An unknown custodian invalidates the chain.
     pub fn check_custody<'a>(
         &self,
-        custodian: impl Fn(&Kid) -> Option<&'a KeyBundle>,
+        custodian: impl Fn(&Kid) -> Option<&'a KeyList>,
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
-        let content = sha256(&[&self.event().payload]);
+        let content = Digest::from_slice(&self.event().content_sha256).unwrap_or(Digest::ZERO);
         let mut before = None;
         for (number, hop) in self.event().custody.iter().enumerate() {
             let broken = |note: &str| Refusal::new(Code::EventCustody, format!("hop {number}: {note}"));
             let kid = Digest::from_slice(&hop.kid).map(Kid).ok_or_else(|| broken("invalid key id"))?;
-            let bundle = custodian(&kid).ok_or_else(|| broken("unknown custodian"))?;
+            let key_list = custodian(&kid).ok_or_else(|| broken("unknown custodian"))?;
             let earlier = before.is_some_and(|before: &CustodyHop| before.at_ms > hop.at_ms);
             if earlier {
                 return Err(broken("the time is earlier than that of the previous hop"));
             }
             let message = custody_statement(&content, before, hop);
-            check_by_bundle(bundle, hop.signatures.clone(), &message, signatures)
+            check_by_keys(key_list, hop.signatures.clone(), &message, signatures)
                 .map_err(|refusal| broken(&refusal.note))?;
             before = Some(hop);
         }

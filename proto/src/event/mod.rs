@@ -1,14 +1,26 @@
-//! Decoding and verification of events. An event keeps its received bytes, and is trusted only after its
-//! signatures are verified.
+//! Decoding and verification of events.
+//!
+//! | type | content | found in |
+//! |---|---|---|
+//! | [`Bundle`] | 1 to 256 events under one [`Seal`] | `ai.*`, submissions, batches |
+//! | [`SignedEvent`] | one event, its path, and the seal | receipts, dead letters, redrives |
+//! | [`BareEvent`] | one event | the record of an applied event |
 
+mod bare;
+mod bundle;
 mod check;
 mod custody;
+mod encoding;
 mod fields;
+mod seal;
 mod signed;
 
 pub(crate) use fields::kind_is_valid;
 
+pub use bare::{BareEvent, Migrated, event_id};
+pub use bundle::{Bundle, BundleDraft};
 pub use check::{Demand, Signer, verify_batch};
 pub use custody::custody_statement;
 pub use fields::is_label_name;
-pub use signed::{Migrated, SignedEvent, event_signing_bytes};
+pub use seal::{Nonce, Seal};
+pub use signed::SignedEvent;

@@ -7,7 +7,7 @@ use crate::access::FirstPrincipal;
 use crate::consensus::{Anchor, Decision, Header, IndexSet, ValidatorSet};
 use crate::domain::Domain;
 use crate::hash::tagged;
-use crate::keys::{KeyBundle, Scheme};
+use crate::keys::{KeyList, Scheme};
 use crate::limits::{
     ADMINISTRATORS_MAX, GENESIS_BYTES_MAX, GENESIS_KEYS_MAX, GENESIS_PRINCIPALS_MAX, NAME_BYTES_MAX,
     PROTECTED_MAX, TOPICS_MAX, VALUE_BYTES_MAX,
@@ -21,8 +21,8 @@ use crate::{BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs
 pub struct AdministratorSet {
     /// The number of administrators that must sign a transaction.
     pub threshold: u8,
-    /// The administrators' keys. Each administrator signs with both keys of the bundle.
-    pub keys: List<KeyBundle, ADMINISTRATORS_MAX>,
+    /// The administrators' keys. Each administrator signs with both keys of the key list.
+    pub keys: List<KeyList, ADMINISTRATORS_MAX>,
 }
 
 /// The limits of this chain, which must not exceed the protocol's [`crate::limits`].

@@ -1,10 +1,10 @@
-//! An entry of the key registry: a key bundle with its owner, tenant and permissions.
+//! An entry of the key registry: a key list with its owner, tenant and permissions.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::event::Demand;
 use crate::event_type::{AGENT_ENFORCED, AGENT_ENROL, is_covered, is_type_pattern};
-use crate::keys::KeyBundle;
+use crate::keys::KeyList;
 use crate::limits::{EVENT_TEXT_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
 use crate::refusal::ensure;
 use crate::scope::is_tenant;
@@ -48,7 +48,7 @@ pub struct RegisteredKey {
     /// The role of the key.
     pub role: Role,
     /// The public keys.
-    pub bundle: KeyBundle,
+    pub key_list: KeyList,
     /// The tenant that the key belongs to.
     pub tenant: Text<NAME_BYTES_MAX>,
     /// The name of the key's owner.

@@ -7,7 +7,7 @@ use super::{Genesis, Limits, Protected, Role, topics};
 use crate::access::{FIRST_ROLES, FirstPrincipal, Grant, api_keys_are_valid, is_principal};
 use crate::consensus::{Decision, ValidatorSet};
 use crate::event::{Demand, kind_is_valid};
-use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
+use crate::keys::{Algorithm, KeyList, SignatureCheck};
 use crate::limits::{
     BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX, GOVERNANCE_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX,
 };
@@ -58,30 +58,30 @@ impl Genesis {
         ensure((1..=keys.len()).contains(&k), Code::GenesisAdministrators, || {
             format!("a threshold of {k} is invalid for {} administrators", keys.len()).into()
         })?;
-        keys.iter().try_for_each(|bundle| {
-            bundle.check_shape()?;
+        keys.iter().try_for_each(|key_list| {
+            key_list.check_shape()?;
             // Each administrator has exactly two keys, so that all signatures fit one transaction.
-            let hybrid = bundle.keys().len() == 2 && bundle.key(Algorithm::Ed25519).is_some();
+            let hybrid = key_list.keys().len() == 2 && key_list.key(Algorithm::Ed25519).is_some();
             ensure(hybrid, Code::GenesisAdministrators, || {
                 "an administrator must have an Ed25519 key and exactly one ML-DSA key".into()
             })?;
-            bundle.check_for_registration(signatures)
+            key_list.check_for_registration(signatures)
         })
     }
 
     fn check_registry(&self, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-        let kids: Vec<_> = self.registry.iter().map(|key| key.bundle.kid()).collect();
+        let kids: Vec<_> = self.registry.iter().map(|key| key.key_list.kid()).collect();
         let ascending = kids.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
         ensure(ascending, Code::GenesisRegistry, || "the keys are not strictly ascending by kid".into())?;
         self.registry.iter().try_for_each(|key| {
-            key.bundle.check_shape()?;
+            key.key_list.check_shape()?;
             key.check()?;
-            let hybrid = key.bundle.keys().iter().any(|key| key.algorithm != Algorithm::Ed25519);
+            let hybrid = key.key_list.keys().iter().any(|key| key.algorithm != Algorithm::Ed25519);
             let exempt = key.role == Role::Producer && key.demand == Demand::Ed25519;
             ensure(hybrid || exempt, Code::GenesisRegistry, || {
                 "only an Ed25519-only producer may lack an ML-DSA key".into()
             })?;
-            key.bundle.check_for_registration(signatures)
+            key.key_list.check_for_registration(signatures)
         })
     }
 
@@ -95,11 +95,11 @@ impl Genesis {
 
     /// A reused key would let one role impersonate another.
     fn check_keys_distinct(&self) -> Result<(), Refusal> {
-        let bundled =
-            |bundle: &'_ KeyBundle| bundle.keys().iter().map(|key| key.key.as_slice().to_vec()).collect();
+        let listed =
+            |key_list: &'_ KeyList| key_list.keys().iter().map(|key| key.key.as_slice().to_vec()).collect();
         let administrators = self.administrators.keys.iter();
-        let bundles = administrators.chain(self.registry.iter().map(|key| &key.bundle));
-        let others = bundles.flat_map(|bundle| -> Vec<Vec<u8>> { bundled(bundle) });
+        let key_lists = administrators.chain(self.registry.iter().map(|key| &key.key_list));
+        let others = key_lists.flat_map(|key_list| -> Vec<Vec<u8>> { listed(key_list) });
         let mut seen = BTreeSet::new();
         let distinct =
             self.validators.all_keys().map(<[u8]>::to_vec).chain(others).all(|key| seen.insert(key));

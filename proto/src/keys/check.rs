@@ -1,6 +1,6 @@
 //! The interface to signature verification, and the checks against weak public keys.
 
-use super::{Algorithm, KeyBundle, MlDsa};
+use super::{Algorithm, KeyList, MlDsa};
 use crate::refusal::ensure;
 use crate::{Code, Refusal};
 
@@ -44,11 +44,11 @@ pub(crate) fn check_ed25519_key(key: &[u8; 32], signatures: &dyn SignatureCheck)
     ensure(valid, Code::KeyWeak, || "an Ed25519 key is weak, non-canonical or of mixed order".into())
 }
 
-impl KeyBundle {
-    /// Checks that the bundle has an Ed25519 key, and no weak, non-canonical or mixed-order key.
+impl KeyList {
+    /// Checks that the key list has an Ed25519 key, and no weak, non-canonical or mixed-order key.
     pub fn check_for_registration(&self, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         let Some(key) = self.key(Algorithm::Ed25519) else {
-            return Err(Refusal::new(Code::KeyBundle, "the bundle has no Ed25519 key"));
+            return Err(Refusal::new(Code::KeyList, "the key list has no Ed25519 key"));
         };
         let length = || Refusal::new(Code::KeyLength, "the Ed25519 key has the wrong length");
         check_ed25519_key(key.try_into().map_err(|_| length())?, signatures)?;

@@ -7,13 +7,13 @@
 //! tests.
 
 mod algorithm;
-mod bundle;
 mod check;
+mod list;
 mod validator;
 
 pub use algorithm::{Algorithm, MlDsa};
-pub use bundle::{BundleKey, KeyBundle};
 pub use check::{SignatureCheck, Zip215Item};
+pub use list::{KeyList, ListedKey};
 pub use validator::{Scheme, Validator, ValidatorSignature};
 
 pub(crate) use check::{check_ed25519_key, check_ml_dsa_key};

@@ -69,3 +69,9 @@ impl BlockTree {
         Some(proof.proof_hashes().iter().copied().map(Digest::new).collect())
     }
 }
+
+impl std::fmt::Debug for BlockTree {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "BlockTree({} leaves)", self.count())
+    }
+}

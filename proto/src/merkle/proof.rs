@@ -21,6 +21,15 @@ pub fn verify_inclusion(
     path: &[Digest],
     root: &Digest,
 ) -> Result<(), Refusal> {
+    if root_by_path(leaf, index, size, path)? == *root {
+        Ok(())
+    } else {
+        Err(Refusal::new(Code::ProofRoot, "the path leads to a different root"))
+    }
+}
+
+/// Returns the root to which the path leads from leaf number `index` of `size` leaves.
+pub(crate) fn root_by_path(leaf: &Digest, index: u64, size: u64, path: &[Digest]) -> Result<Digest, Refusal> {
     let Some(mut last) = size.checked_sub(1).filter(|last| index <= *last) else {
         return Err(Refusal::new(
             Code::ProofIndex,
@@ -50,11 +59,7 @@ pub fn verify_inclusion(
         node >>= 1;
         last >>= 1;
     }
-    if hash == *root {
-        Ok(())
-    } else {
-        Err(Refusal::new(Code::ProofRoot, "the path leads to a different root"))
-    }
+    Ok(hash)
 }
 
 /// Returns the length of the path for leaf `index` in a tree whose last leaf is `last`.

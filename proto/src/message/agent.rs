@@ -9,7 +9,7 @@ use crate::domain::Domain;
 use crate::event::kind_is_valid;
 use crate::event_type::AGENT_ENROL;
 use crate::hash::sha256;
-use crate::keys::{KeyBundle, SignatureCheck};
+use crate::keys::{KeyList, SignatureCheck};
 use crate::limits::VALUE_BYTES_MAX;
 use crate::pae::pae;
 use crate::refusal::ensure;
@@ -51,7 +51,7 @@ pub enum AgentEvent {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Enrolment {
     /// The agent's public keys.
-    pub bundle: KeyBundle,
+    pub key_list: KeyList,
     /// The agent's attributes.
     pub attributes: Attributes,
     signatures: Vec<pb::Signature>,
@@ -162,7 +162,7 @@ impl Enrolment {
         };
         field(message.attributes.is_sorted_by(|a, b| a.name < b.name), "attributes")?;
         Ok(Self {
-            bundle: required(decode_canonical(&message.bundle).ok(), "bundle")?,
+            key_list: required(decode_canonical(&message.key_list).ok(), "key_list")?,
             attributes: required(list(&message.attributes, attribute), "attributes")?,
             signatures: message.signatures,
         })
@@ -175,7 +175,7 @@ impl Enrolment {
         pae(Domain::AGENT_ENROLMENT, &body)
     }
 
-    /// Verifies that the owner of the bundle has asked for this enrolment.
+    /// Verifies that the owner of the key list has asked for this enrolment.
     pub fn verify(
         &self,
         chain: ChainId,
@@ -184,7 +184,7 @@ impl Enrolment {
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
         let message = Self::signing_bytes(chain, ticket, path);
-        super::check_by_bundle(&self.bundle, self.signatures.clone(), &message, signatures)
+        super::check_by_keys(&self.key_list, self.signatures.clone(), &message, signatures)
     }
 }
 

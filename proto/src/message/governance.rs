@@ -7,7 +7,7 @@ use prost::Message as _;
 use super::pb::control::v1 as pb;
 use super::pb::control::v1::governance_transaction::Action;
 use super::{
-    Half, StrictCodes, TICKET_AGENTS_MAX, check_all_of_bundle, decode_strict, name_is_valid, number_is_valid,
+    Half, StrictCodes, TICKET_AGENTS_MAX, check_all_keys, decode_strict, name_is_valid, number_is_valid,
     signature_halves, signature_list, text_is_clean,
 };
 use crate::access::{
@@ -18,7 +18,7 @@ use crate::domain::Domain;
 use crate::event_type::is_type_pattern;
 use crate::genesis::STANDING_MAX;
 use crate::hash::tagged;
-use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
+use crate::keys::{Algorithm, KeyList, SignatureCheck};
 use crate::limits::{
     ADMINISTRATORS_MAX, GOVERNANCE_BYTES_MAX, GROUPS_MAX, KEY_TYPES_MAX, PARAMETERS_MAX, POLICY_BYTES_MAX,
     VALUE_BYTES_MAX,
@@ -41,7 +41,7 @@ pub struct Administrators<'a> {
     /// The number of administrators that must sign.
     pub threshold: usize,
     /// The administrators' keys.
-    pub keys: &'a [KeyBundle],
+    pub keys: &'a [KeyList],
 }
 
 /// A decoded governance transaction whose signatures are not verified yet.
@@ -139,11 +139,11 @@ impl SignedGovernance {
         })?;
         let message = self.signing_bytes();
         for kid in signers {
-            let bundle = administrators.keys.iter().find(|bundle| bundle.kid() == kid);
+            let key_list = administrators.keys.iter().find(|key_list| key_list.kid() == kid);
             let unknown =
                 || Refusal::new(Code::AuthnDenyUnknownKey, format!("{kid} is not an administrator"));
             let halves: Vec<_> = self.halves.iter().filter(|half| half.kid == kid).collect();
-            check_all_of_bundle(bundle.ok_or_else(unknown)?, &halves, &message, signatures)?;
+            check_all_keys(key_list.ok_or_else(unknown)?, &halves, &message, signatures)?;
         }
         Ok(&self.transaction)
     }
@@ -158,12 +158,12 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
     field(number_is_valid(transaction.valid_until_height), "valid_until_height")?;
     field(transaction.nonce.len() == 16, "nonce")?;
     field(text_is_clean(&transaction.reason, 1, VALUE_BYTES_MAX), "reason")?;
-    let is_bundle = |bytes: &[u8]| decode_canonical::<KeyBundle>(bytes).is_ok();
+    let is_key_list = |bytes: &[u8]| decode_canonical::<KeyList>(bytes).is_ok();
     let is_kid = |bytes: &[u8]| Digest::from_slice(bytes).is_some();
     match &transaction.action {
         Some(Action::RegisterKey(key)) => {
             field(pb::Role::try_from(key.role).is_ok_and(|role| role != pb::Role::Unspecified), "role")?;
-            field(is_bundle(&key.bundle), "bundle")?;
+            field(is_key_list(&key.key_list), "key_list")?;
             field(is_tenant(&key.tenant), "tenant")?;
             field(name_is_valid(&key.subject), "subject")?;
             field(key.role != i32::from(pb::Role::Producer) || !key.types.is_empty(), "types")?;
@@ -174,7 +174,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         Some(Action::RenewKey(key)) => {
             field(is_kid(&key.kid), "kid")?;
             field(number_is_valid(key.overlap_heights), "overlap_heights")?;
-            field(is_bundle(&key.bundle), "bundle")
+            field(is_key_list(&key.key_list), "key_list")
         }
         Some(Action::RevokeKey(key)) => field(is_kid(&key.kid), "kid"),
         Some(Action::ChangeValidators(change)) => {
@@ -193,10 +193,10 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         }
         Some(Action::ChangeAdministrators(change)) => {
             let kids =
-                change.bundles.iter().map(|bytes| decode_canonical(bytes).map(|one: KeyBundle| one.kid()));
+                change.key_lists.iter().map(|bytes| decode_canonical(bytes).map(|one: KeyList| one.kid()));
             let kids = kids.collect::<Result<Vec<_>, _>>().unwrap_or_default();
-            field((1..=ADMINISTRATORS_MAX).contains(&kids.len()), "bundles")?;
-            field(ascends(&kids), "bundles")?;
+            field((1..=ADMINISTRATORS_MAX).contains(&kids.len()), "key_lists")?;
+            field(ascends(&kids), "key_lists")?;
             let max = u32::try_from(kids.len()).unwrap_or(0);
             field((1..=max).contains(&change.threshold), "threshold")
         }
@@ -209,7 +209,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         Some(Action::SetRights(rights)) => check_rights(rights),
         Some(Action::RevokePrincipal(principal)) => field(is_principal(&principal.name), "name"),
         Some(Action::IssueTicket(ticket)) => {
-            field(is_bundle(&ticket.bundle), "bundle")?;
+            field(is_key_list(&ticket.key_list), "key_list")?;
             field(is_scope(&ticket.scope) && ticket.scope != ALL_TENANTS, "scope")?;
             field((1..=TICKET_AGENTS_MAX).contains(&ticket.count), "count")?;
             field(number_is_valid(ticket.expires_at_ms), "expires_at_ms")

@@ -16,11 +16,11 @@ pub use agent::{
     agent_event, agent_login, login_signing_bytes,
 };
 pub use governance::{Administrators, SignedGovernance};
-pub use record::{check_in_outbox, check_record, leaf_bytes, record_from_bytes};
+pub use record::{check_in_outbox, check_record, leaf_from_bytes, outbox_leaf_hash, record_from_bytes};
 pub use redrive::{SignedRedrive, redrive_signing_bytes};
 pub use rule::{PRIORITY_MAX, RULE_REQUEST_TYPE, rule_request};
-pub use signatures::{check_by_bundle, signature_list};
+pub use signatures::{check_by_keys, signature_list};
 pub use strict::text_is_clean;
 
-pub(crate) use signatures::{Half, check_all_of_bundle, signature_halves};
+pub(crate) use signatures::{Half, check_all_keys, signature_halves};
 pub(crate) use strict::{StrictCodes, decode_strict, name_is_valid, number_is_valid, value_is_valid};

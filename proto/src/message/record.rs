@@ -5,12 +5,13 @@ use prost::Message as _;
 use super::pb::control::v1::{ControlRecord, Leaf};
 use super::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
 use crate::consensus::{Decision, Outbox};
+use crate::event::BareEvent;
 use crate::limits::{NAME_BYTES_MAX, PROOF_STEPS_MAX};
 use crate::merkle::{leaf_hash, verify_inclusion};
 use crate::refusal::ensure;
 use crate::{Code, Digest, Refusal};
 
-/// The limit covers the largest value (128 KiB), the key and the path.
+/// The limit covers the largest value (128 KiB), the largest event, the key and the path.
 const RECORD_BYTES_MAX: usize = 256 * 1024;
 /// The limit covers the largest signed event and its outcome.
 const VALUE_MAX: usize = 128 * 1024;
@@ -23,10 +24,21 @@ const CODES: StrictCodes = StrictCodes {
     malformed: Code::RecordMalformed,
 };
 
-/// Returns the encoding of a leaf, which the outbox root covers.
-#[must_use]
-pub fn leaf_bytes(leaf: &Leaf) -> Vec<u8> {
-    leaf.encode_to_vec()
+/// Returns the hash of a leaf in the outbox. The hash covers the id of the leaf's event, so this function checks that the
+/// event is valid and has its payload.
+pub fn outbox_leaf_hash(leaf: &Leaf) -> Result<Digest, Refusal> {
+    if leaf.event.is_empty() {
+        return Ok(leaf_hash(&leaf.encode_to_vec()));
+    }
+    let event =
+        BareEvent::decode(leaf.event.clone()).map_err(|_| Refusal::new(Code::RecordField, "event"))?;
+    let covered = Leaf { event: event.id().0.as_bytes().to_vec().into(), ..leaf.clone() };
+    Ok(leaf_hash(&covered.encode_to_vec()))
+}
+
+/// Decodes a leaf without its path, as a stream of whole heights contains it.
+pub fn leaf_from_bytes(bytes: &[u8]) -> Result<Leaf, Refusal> {
+    decode_strict(bytes, RECORD_BYTES_MAX, &CODES)
 }
 
 /// Decodes a record and checks its shape.
@@ -56,5 +68,5 @@ pub fn check_in_outbox(record: &ControlRecord, outbox: &Outbox) -> Result<(), Re
     let leaf = record.leaf.as_ref().ok_or_else(|| Refusal::new(Code::RecordField, "leaf"))?;
     let path: Option<Vec<_>> = record.path.iter().map(|step| Digest::from_slice(step)).collect();
     let path = path.ok_or_else(|| Refusal::new(Code::RecordField, "path"))?;
-    verify_inclusion(&leaf_hash(&leaf_bytes(leaf)), record.index, outbox.count.get(), &path, &outbox.root)
+    verify_inclusion(&outbox_leaf_hash(leaf)?, record.index, outbox.count.get(), &path, &outbox.root)
 }

@@ -1,13 +1,17 @@
 //! A redrive is an operator's request to retry a rejected event, with proof of the rejection.
 
+use prost::Message as _;
+
 use super::pb::control::v1 as pb;
-use super::{StrictCodes, check_by_bundle, decode_strict, number_is_valid, signature_halves};
+use super::{StrictCodes, check_by_keys, decode_strict, number_is_valid, signature_halves};
 use crate::consensus::Decision;
 use crate::domain::Domain;
 use crate::event::SignedEvent;
 use crate::hash::tagged;
-use crate::keys::{KeyBundle, SignatureCheck};
-use crate::limits::{DECISION_BYTES_MAX, ITEM_BYTES_MAX, PROOF_STEPS_MAX, SIGNATURES_MAX};
+use crate::keys::{KeyList, SignatureCheck};
+use crate::limits::{
+    DECISION_BYTES_MAX, ITEM_BYTES_MAX, MIGRATED_BYTES_MAX, PROOF_STEPS_MAX, SIGNATURES_MAX,
+};
 use crate::message::pb::event::v1::Signature;
 use crate::pae::pae;
 use crate::receipt::TxLeaf;
@@ -41,6 +45,12 @@ impl SignedRedrive {
         let decode_origin = || SignedEvent::decode(&redrive.origin).map_err(|_| invalid("origin"));
         let origin = decode_origin()?;
         check_proof_shape(&redrive)?;
+        let fits = |new: &pb::Migration| {
+            redrive.origin.len().saturating_add(new.encoded_len()) <= MIGRATED_BYTES_MAX
+        };
+        ensure(redrive.migration.as_ref().is_none_or(fits), Code::RedriveMigration, || {
+            "the event and its migration together exceed 96 KiB".into()
+        })?;
         let migrated = redrive.migration.as_ref().map(|new| decode_origin()?.migrate(Kid(operator), new));
         let migrated = migrated.transpose()?;
         signature_halves(signed.signatures.clone(), SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
@@ -81,7 +91,7 @@ impl SignedRedrive {
     pub fn verify(
         &self,
         chain: ChainId,
-        operator: &KeyBundle,
+        operator: &KeyList,
         signatures: &dyn SignatureCheck,
     ) -> Result<&pb::Redrive, Refusal> {
         let same = self.redrive.chain == chain.0.as_bytes();
@@ -89,7 +99,7 @@ impl SignedRedrive {
         let named = self.redrive.operator == operator.kid().0.as_bytes();
         ensure(named, Code::AuthnDenyOtherKey, || "the redrive names another operator".into())?;
         let message = redrive_signing_bytes(&self.bytes);
-        check_by_bundle(operator, self.signatures.clone(), &message, signatures)?;
+        check_by_keys(operator, self.signatures.clone(), &message, signatures)?;
         Ok(&self.redrive)
     }
 }

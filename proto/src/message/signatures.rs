@@ -1,7 +1,7 @@
 //! Validation and verification of the signature lists in protobuf messages.
 
 use super::pb::event::v1::Signature;
-use crate::keys::{Algorithm, KeyBundle, SignatureCheck};
+use crate::keys::{Algorithm, KeyList, SignatureCheck};
 use crate::refusal::ensure;
 use crate::wire::Bytes;
 use crate::{Code, Kid, Refusal};
@@ -54,18 +54,20 @@ pub fn signature_list(kid: Kid, signatures: Vec<(Algorithm, Vec<u8>)>) -> Vec<Si
     signatures.into_iter().map(entry).collect()
 }
 
-/// Checks that one signer signed with every key of its bundle, by the strict rule.
-pub(crate) fn check_all_of_bundle(
-    bundle: &KeyBundle,
+/// Checks that one signer signed with every key of its key list, by the strict rule.
+pub(crate) fn check_all_keys(
+    key_list: &KeyList,
     halves: &[&Half],
     message: &[u8],
     signatures: &dyn SignatureCheck,
 ) -> Result<(), Refusal> {
     let have = halves.iter().map(|half| half.algorithm);
-    let complete = have.eq(bundle.keys().iter().map(|key| key.algorithm));
-    ensure(complete, Code::AuthnDenyHalfMissing, || "each key of the bundle must sign exactly once".into())?;
+    let complete = have.eq(key_list.keys().iter().map(|key| key.algorithm));
+    ensure(complete, Code::AuthnDenyHalfMissing, || {
+        "each key of the key list must sign exactly once".into()
+    })?;
     halves.iter().try_for_each(|half| {
-        let key = bundle.key(half.algorithm).unwrap_or_default();
+        let key = key_list.key(half.algorithm).unwrap_or_default();
         let valid = check_half(half.algorithm, key, message, &half.bytes, signatures);
         ensure(valid, Code::AuthnDenySignature, || {
             format!("the {} signature is invalid", half.algorithm.name()).into()
@@ -73,19 +75,19 @@ pub(crate) fn check_all_of_bundle(
     })
 }
 
-/// Verifies a signature list against the bundle of an administrator, an operator or a custodian.
-pub fn check_by_bundle(
-    bundle: &KeyBundle,
+/// Verifies a signature list against the key list of an administrator, an operator or a custodian.
+pub fn check_by_keys(
+    key_list: &KeyList,
     list: Vec<Signature>,
     message: &[u8],
     signatures: &dyn SignatureCheck,
 ) -> Result<(), Refusal> {
     let halves = signature_halves(list, crate::limits::SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
-    let kid = bundle.kid();
+    let kid = key_list.kid();
     ensure(halves.iter().all(|half| half.kid == kid), Code::AuthnDenyOtherKey, || {
         "a signature names a different key".into()
     })?;
-    check_all_of_bundle(bundle, &halves.iter().collect::<Vec<_>>(), message, signatures)
+    check_all_keys(key_list, &halves.iter().collect::<Vec<_>>(), message, signatures)
 }
 
 fn check_half(

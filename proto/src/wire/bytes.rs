@@ -1,11 +1,11 @@
 //! Byte strings and text with their length in the type.
 
 use core::fmt;
-use std::sync::Arc;
 
 use prost::bytes::Bytes;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smol_str::SmolStr;
 
 /// A byte string of exactly `N` bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -16,10 +16,10 @@ pub struct Fixed<const N: usize>(pub [u8; N]);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Blob<const MAX: usize>(Bytes);
 
-/// Printable ASCII text of at most `MAX` bytes. ASCII ensures that a name has only one spelling. Clones share
-/// the buffer, because the executor clones the rows that it changes.
+/// Printable ASCII text of at most `MAX` bytes. ASCII ensures that a name has only one spelling. Up to 23
+/// bytes need no allocation, and clones of a longer text share the buffer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Text<const MAX: usize>(Arc<str>);
+pub struct Text<const MAX: usize>(SmolStr);
 
 impl<const MAX: usize> Blob<MAX> {
     /// Wraps the bytes, or returns `None` if they exceed `MAX`.
@@ -52,8 +52,7 @@ impl<const MAX: usize> Text<MAX> {
     /// Copies the text, or returns `None` if it is too long or not printable ASCII.
     #[must_use]
     pub fn new(text: &str) -> Option<Self> {
-        let printable = text.bytes().all(|byte| (0x20..0x7f).contains(&byte));
-        (text.len() <= MAX && printable).then(|| Self(text.into()))
+        printable(text, MAX).map(Self)
     }
 
     /// Returns the text of one character. The compiler checks that the character is printable ASCII.
@@ -83,6 +82,10 @@ impl<const MAX: usize> Text<MAX> {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+fn printable(text: &str, max: usize) -> Option<SmolStr> {
+    (text.len() <= max && text.bytes().all(|byte| (0x20..0x7f).contains(&byte))).then(|| text.into())
 }
 
 impl<const N: usize> Serialize for Fixed<N> {
@@ -130,8 +133,25 @@ impl<const MAX: usize> Serialize for Text<MAX> {
 
 impl<'de, const MAX: usize> Deserialize<'de> for Text<MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        Self::new(&text).ok_or_else(|| D::Error::invalid_length(text.len(), &"short printable ASCII"))
+        const { assert!(MAX <= 4096, "ciborium lends at most 4 KiB without an allocation") };
+        deserializer.deserialize_str(TextVisitor { max: MAX }).map(Self)
+    }
+}
+
+/// One visitor serves all limits, which keeps the console's verifier small.
+struct TextVisitor {
+    max: usize,
+}
+
+impl Visitor<'_> for TextVisitor {
+    type Value = SmolStr;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("short printable ASCII")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<SmolStr, E> {
+        printable(text, self.max).ok_or_else(|| E::invalid_length(text.len(), &self))
     }
 }
 

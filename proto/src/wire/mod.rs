@@ -15,7 +15,8 @@ mod union;
 pub use bytes::{Blob, Fixed, Text};
 pub use canonical::{Wire, decode_canonical, encode_canonical};
 pub use list::List;
-pub use part::{ends, nth, part};
+pub(crate) use part::content;
+pub use part::{elements, nth, part};
 pub use prost::bytes::Bytes;
 pub use trust::{Checked, Decoded, Received, Verified};
 

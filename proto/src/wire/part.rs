@@ -24,17 +24,16 @@ pub fn nth(bytes: &[u8], index: usize) -> Option<&[u8]> {
     bytes.get(..bytes.len().checked_sub(rest.len())?)
 }
 
-/// Returns the end offset in `bytes` of each element of the inner array at `index`.
+/// Returns the bytes from the first element of the inner array at `index`. The input may end before that array does.
 #[must_use]
-pub fn ends(bytes: &[u8], index: usize) -> Option<Vec<usize>> {
+pub fn elements(bytes: &[u8], index: usize) -> Option<&[u8]> {
     let (_, rest) = array(bytes)?;
-    let (elements, mut rest) = array((0..index).try_fold(rest, |rest, _| skip_element(rest))?)?;
-    let mut ends = Vec::new();
-    for _ in 0..elements {
-        rest = skip_element(rest)?;
-        ends.push(bytes.len().checked_sub(rest.len())?);
-    }
-    Some(ends)
+    Some(array((0..index).try_fold(rest, |rest, _| skip_element(rest))?)?.1)
+}
+
+/// Returns the content of an encoded byte string.
+pub(crate) fn content(bytes: &[u8]) -> Option<&[u8]> {
+    Some(head(bytes)?.2)
 }
 
 /// Returns the length of an array, and the bytes after its head.
@@ -119,14 +118,12 @@ mod tests {
             }
             prop_assert!(part(&message, &[3, texts.len()]).is_none() && part(&message, &[4]).is_none());
             prop_assert!(part(&message, &[2, 0]).is_none());
-            let (ends, mut begin) = (ends(&message, 3).unwrap(), message.len());
-            for (index, text) in texts.iter().enumerate().rev() {
-                let encoded = encode_canonical(text);
-                prop_assert_eq!(ends[index], begin);
-                begin -= encoded.len();
-                prop_assert_eq!(nth(&message[begin..], 0).map(<[u8]>::to_vec), Some(encoded));
+            let inner = elements(&message, 3).unwrap();
+            for (index, text) in texts.iter().enumerate() {
+                prop_assert_eq!(nth(inner, index).map(<[u8]>::to_vec), Some(encode_canonical(text)));
+                prop_assert_eq!(nth(inner, index).and_then(content), Some(text.as_slice()));
             }
-            prop_assert_eq!(ends.len(), texts.len());
+            prop_assert!(nth(inner, texts.len()).is_none());
         }
 
         #[test]

@@ -128,6 +128,7 @@ pub(crate) fn certified_top<'a>(
 }
 
 /// The known committees, and the epoch ends that are known from proofs or from the epoch memory.
+#[derive(Clone)]
 pub(crate) struct KnownEpochs {
     first: Height,
     earlier: Vec<Committee>,

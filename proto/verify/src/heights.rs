@@ -8,21 +8,23 @@
 
 use cybermesh_proto::consensus::{Decision, Header, Qc};
 use cybermesh_proto::keys::SignatureCheck;
-use cybermesh_proto::limits::BLOCK_BYTES_MAX;
-use cybermesh_proto::merkle::{leaf_hash, root_of};
+use cybermesh_proto::limits::{BLOCK_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
+use cybermesh_proto::merkle::root_of;
+use cybermesh_proto::message::pb::control::v1::Leaf;
+use cybermesh_proto::message::{leaf_from_bytes, outbox_leaf_hash};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::{Checked as _, decode_canonical};
-use cybermesh_proto::{Count, Digest, Height, Refusal};
+use cybermesh_proto::{Code, Count, Digest, Height, Refusal};
 
 use crate::light_client::LightClient;
-use crate::replies::{ClaimedDecision, mismatch};
+use crate::replies::{ClaimedDecision, hash_of_whole, mismatch};
 
 /// At most two outbound leaves contain the same item: an `Evidence.*` event appears on two topics.
 const ITEM_COPIES_MAX: usize = 2;
-/// Apart from the item that it may contain, a leaf takes less than 4 KiB. The largest such leaf is a rule.
-const LEAF_OVERHEAD_MAX: usize = 4 * 1024;
-/// Index, author, outcome and framing add less than 64 bytes to an item.
-const ITEM_OVERHEAD_MAX: usize = 64;
+/// Apart from the event and its proof, a leaf takes less than 4 KiB. The largest such leaf is a rule.
+const LEAF_OVERHEAD_MAX: usize = SIGNED_EVENT_OVERHEAD_MAX + 4 * 1024;
+/// Each event has a copy of its bundle's signatures. Index, author, outcome and framing add less than 64 bytes.
+const ITEM_OVERHEAD_MAX: usize = SIGNED_EVENT_OVERHEAD_MAX + 64;
 
 /// The unverified share of one height in a page.
 #[derive(Clone, Debug, Default)]
@@ -48,8 +50,8 @@ pub struct VerifiedHeight {
     pub header: Header,
     /// The encoded QC of the parent, with valid signatures, if the node sent it.
     pub qc: Option<Vec<u8>>,
-    /// The encoded outbound leaves.
-    pub leaves: Vec<Vec<u8>>,
+    /// The outbound leaves.
+    pub leaves: Vec<Leaf>,
     /// The items. The list is empty unless the client asked for them.
     pub items: Vec<TxLeaf>,
 }
@@ -157,14 +159,14 @@ impl HeightsVerifier {
 
     fn finish(&self, height: Unfinished) -> Result<VerifiedHeight, Refusal> {
         let Unfinished { decision, header, qc, leaves, items } = height;
-        if leaves.root() != decision.outbox.root {
-            return Err(mismatch("the records do not match the outbox root"));
-        }
-        if self.with_items && items.root() != decision.tx.root {
-            return Err(mismatch("the items do not match the transaction root"));
-        }
-        let items = items.list.into_iter().map(|item| decode_canonical(&item)).collect::<Result<_, _>>()?;
-        Ok(VerifiedHeight { decision, header, qc, leaves: leaves.list, items })
+        let leaves = leaves
+            .open(leaf_from_bytes, outbox_leaf_hash, decision.outbox.root)
+            .map_err(|cause| with_cause("the records do not match the outbox root", &cause))?;
+        let root = if self.with_items { decision.tx.root } else { root_of(&[]) };
+        let items = items
+            .open(decode_canonical, hash_of_whole, root)
+            .map_err(|cause| with_cause("the items do not match the transaction root", &cause))?;
+        Ok(VerifiedHeight { decision, header, qc, leaves, items })
     }
 }
 
@@ -210,9 +212,25 @@ impl Entries {
         self.list.len() == self.count
     }
 
-    fn root(&self) -> Digest {
-        root_of(&self.list.iter().map(|entry| leaf_hash(entry)).collect::<Vec<_>>())
+    /// Decodes the entries, and checks that their hashes lead to `root`.
+    fn open<T>(
+        self,
+        decode: fn(&[u8]) -> Result<T, Refusal>,
+        hash: fn(&T) -> Result<Digest, Refusal>,
+        root: Digest,
+    ) -> Result<Vec<T>, Refusal> {
+        let entries: Vec<T> = self.list.into_iter().map(|entry| decode(&entry)).collect::<Result<_, _>>()?;
+        let hashes: Vec<_> = entries.iter().map(hash).collect::<Result<_, _>>()?;
+        if root_of(&hashes) == root {
+            Ok(entries)
+        } else {
+            Err(mismatch("their hashes lead to another root"))
+        }
     }
+}
+
+fn with_cause(what: &str, cause: &Refusal) -> Refusal {
+    Refusal::new(Code::ApiArgument, format!("{what}: {}", cause.note))
 }
 
 #[cfg(test)]
@@ -220,8 +238,8 @@ mod tests {
     use std::mem::take;
 
     use cybermesh_fixtures::scenario::scenario;
-    use cybermesh_proto::message::leaf_bytes;
     use cybermesh_proto::wire::encode_canonical;
+    use prost::Message as _;
 
     use super::*;
     use crate::PureRust;
@@ -233,7 +251,7 @@ mod tests {
             decision: encode_canonical(&block.decision),
             header: encode_canonical(&block.header),
             qc: encode_canonical(&block.parent_qc),
-            leaves: block.outbox.iter().map(leaf_bytes).collect(),
+            leaves: block.outbox.iter().map(Leaf::encode_to_vec).collect(),
             items: block.leaves.iter().map(encode_canonical).collect(),
         }
     }
@@ -296,7 +314,11 @@ mod tests {
     #[test]
     fn each_forgery_is_refused_by_its_own_check() {
         type Forgery = fn(&mut Vec<HeightPart>);
-        let forgeries: [(&str, Forgery); 18] = [
+        let forgeries: [(&str, Forgery); 19] = [
+            ("leaves out the payload", |parts| {
+                let leaves = scenario().chain.block(1).leaves.iter().cloned();
+                parts[0].items = leaves.map(|leaf| encode_canonical(&leaf.without_payload())).collect();
+            }),
             ("lacks", |parts| drop(parts[0].leaves.pop())),
             ("outbox root", |parts| parts[0].leaves[1][40] ^= 1),
             ("outbox root", |parts| parts[0].leaves.swap(0, 1)),

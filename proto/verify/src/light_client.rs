@@ -14,6 +14,7 @@ use crate::steps::Step;
 /// [`Self::prove`] accepts a decision only if a quorum certified it, epoch changes lead from the genesis to
 /// that quorum's committee, and the decision agrees with all known epoch ends. A refusal leaves the state
 /// unchanged.
+#[derive(Clone)]
 pub struct LightClient {
     genesis: TrustedGenesis,
     known: KnownEpochs,

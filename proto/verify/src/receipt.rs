@@ -6,7 +6,7 @@
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::keys::{KeyBundle, SignatureCheck};
+use cybermesh_proto::keys::{KeyList, SignatureCheck};
 use cybermesh_proto::merkle::verify_inclusion;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
@@ -23,7 +23,7 @@ pub struct Trust<'a> {
     /// The epoch memory that an earlier call returned, if any.
     pub memory: Option<&'a EpochMemory>,
     /// The producer's public keys, for verifying the producer's signatures as well.
-    pub producer: Option<&'a KeyBundle>,
+    pub producer: Option<&'a KeyList>,
 }
 
 /// The result of the optional check of the producer's signatures. The proof of the outcome does not depend on
@@ -47,6 +47,8 @@ pub struct VerifiedReceipt {
     pub kind: ItemKind,
     /// The item's id.
     pub item: ItemId,
+    /// Whether the receipt leaves out the event's payload, and so proves only the payload's hash.
+    pub payload_left_out: bool,
     /// The item's outcome.
     pub outcome: Code,
     /// The height of the deciding block.
@@ -113,14 +115,22 @@ fn run_steps(
     receipt.epoch_changes.iter().try_for_each(|epoch_change| known.extend(epoch_change, signatures))?;
     let assurance = known.prove(&receipt.decision, certified, signatures, step)?;
     *step = Step::Item;
-    let item = receipt.leaf.item.identity()?;
+    let event = match &receipt.leaf.item {
+        Item::Event(bytes) => Some(SignedEvent::decode_in_leaf(&bytes.share())?),
+        _ => None,
+    };
+    let item = match &event {
+        Some(event) => event.id(),
+        None => receipt.leaf.item.transaction_id()?,
+    };
     *step = Step::Producer;
-    let producer = check_producer(&receipt.leaf.item, trust.producer, signatures)?;
+    let producer = check_producer(event.as_ref(), trust.producer, signatures)?;
     let (decision, newest) = (&receipt.decision, certified.0);
     let verified_receipt = VerifiedReceipt {
         assurance,
         kind: receipt.leaf.item.kind(),
         item,
+        payload_left_out: event.is_some_and(|event| event.is_payload_left_out()),
         outcome,
         height: decision.height,
         index: receipt.leaf.index,
@@ -145,17 +155,16 @@ fn check_leaf(receipt: &Receipt) -> Result<(), Refusal> {
 }
 
 fn check_producer(
-    item: &Item,
-    producer: Option<&KeyBundle>,
+    event: Option<&SignedEvent>,
+    producer: Option<&KeyList>,
     signatures: &dyn SignatureCheck,
 ) -> Result<ProducerCheck, Refusal> {
-    let (Item::Event(bytes), Some(bundle)) = (item, producer) else {
+    let (Some(event), Some(key_list)) = (event, producer) else {
         return Ok(ProducerCheck::NotChecked);
     };
     // The registry may have required only Ed25519. Every signature that is present must be valid.
-    let signer = Signer { bundle, demand: Demand::Ed25519 };
-    let event = SignedEvent::decode(bytes.as_slice())?;
-    if event.producer() != bundle.kid() {
+    let signer = Signer { key_list, demand: Demand::Ed25519 };
+    if event.producer() != key_list.kid() {
         return Ok(ProducerCheck::OtherKeys);
     }
     event.verify(signer, signatures)?;

@@ -2,10 +2,11 @@
 //!
 //! Each function takes the question together with the reply, and refuses a valid proof that answers another
 //! question with `api.argument`. A range of keys proves each of its rows, but only a
-//! [`SubtreeList`](crate::SubtreeList) proves that none is missing.
+//! [`SubtreeList`](crate::SubtreeList) proves that none is missing. An event is refused without its payload, because a
+//! node could otherwise hide the content of a verdict or a request.
 
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::{Block, Decision, Heartbeat, HeartbeatStatement, Validator};
+use cybermesh_proto::consensus::{Block, Decision, Heartbeat, HeartbeatStatement, Item, Validator};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Path, verify_inclusion};
@@ -18,6 +19,8 @@ use crate::epochs::Assurance;
 use crate::light_client::LightClient;
 use crate::receipt::{Trust, VerifiedReceipt, verify_receipt};
 use crate::state::check_state;
+
+const PAYLOAD_LEFT_OUT: &str = "the reply leaves out the payload of an event";
 
 /// A range of state keys, with an inclusive start and an exclusive end.
 pub type KeyRange = (Vec<u8>, Vec<u8>);
@@ -144,7 +147,13 @@ pub fn check_leaves<'a>(
     let mut leaves = Vec::new();
     for (leaf, path) in items {
         let leaf: TxLeaf = decode_canonical(leaf)?;
-        verify_inclusion(&leaf.hash(), leaf.index.get(), tx.size.get(), &decode_path(path)?, &tx.root)?;
+        verify_inclusion(
+            &hash_of_whole(&leaf)?,
+            leaf.index.get(),
+            tx.size.get(),
+            &decode_path(path)?,
+            &tx.root,
+        )?;
         leaves.push(leaf);
     }
     let ascending = leaves.is_sorted_by(|a, b| a.index < b.index);
@@ -152,6 +161,16 @@ pub fn check_leaves<'a>(
         return Err(mismatch("the items are out of order or before the requested range"));
     }
     Ok(leaves)
+}
+
+/// Returns the hash of a transaction leaf, unless the leaf leaves out its event's payload.
+pub(crate) fn hash_of_whole(leaf: &TxLeaf) -> Result<Digest, Refusal> {
+    let Item::Event(bytes) = &leaf.item else { return Ok(leaf.hash()) };
+    match SignedEvent::decode_in_leaf(&bytes.share()) {
+        Ok(event) if event.is_payload_left_out() => Err(mismatch(PAYLOAD_LEFT_OUT)),
+        Ok(event) => Ok(TxLeaf::hash_of_event(leaf.index, leaf.author, leaf.outcome, &event)),
+        Err(_) => Ok(leaf.hash()),
+    }
 }
 
 /// Verifies consecutive audit leaves from index `from`, given the inclusion path of the last leaf.
@@ -194,6 +213,9 @@ pub fn check_item(
     signatures: &dyn SignatureCheck,
 ) -> Result<CheckedItem, Refusal> {
     let (verified, _) = verify_receipt(bytes, trust, signatures)?;
+    if verified.payload_left_out {
+        return Err(mismatch(PAYLOAD_LEFT_OUT));
+    }
     let receipt: Receipt = decode_canonical(bytes)?;
     let redriven = if verified.outcome == Code::RedriveApplied { receipt.leaf.item.event() } else { None };
     let redriven = redriven.filter(|event| event.id() == id);

@@ -1,11 +1,11 @@
 //! Stores a batch in chunks, so that reading one item does not load thousands of others.
 //!
-//! Each chunk starts at an item boundary, and its key ends with the index of that item. The first chunk also
-//! contains the total length and the fields that precede the items. Without the length, the concatenated
-//! chunks are the wire encoding of the batch.
+//! Each chunk starts at an item boundary, and its key ends with the index of that item's first transaction. The
+//! first chunk also contains the total length and the fields that precede the items. Without the length, the
+//! concatenated chunks are the wire encoding of the batch.
 
 use cybermesh_proto::consensus::Item;
-use cybermesh_proto::wire::{decode_canonical, ends, nth, part};
+use cybermesh_proto::wire::{decode_canonical, elements, nth};
 
 use super::BATCHES;
 use crate::db::{Batch, Db};
@@ -13,7 +13,7 @@ use crate::error::StateError;
 
 /// A chunk ends at the first item boundary after 16 KiB, which is the size of a RocksDB table block.
 const CHUNK_BYTES: usize = 16 * 1024;
-/// The index of the item list among the fields of an encoded batch.
+/// The index of the item list, which is the last field of an encoded batch.
 const ITEMS_FIELD: usize = 2;
 
 fn key(body: &[u8], first: u32) -> Vec<u8> {
@@ -27,12 +27,19 @@ pub(super) fn put(batch: &mut Batch<'_>, body: &[u8], bytes: &[u8]) {
     // The first chunk records the total length, so a read detects a missing chunk.
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
     let mut put_chunk = |first: u32, chunk: &[u8]| {
-        let before = if first == 0 { length.as_slice() } else { &[] };
-        batch.put(&BATCHES, &key(body, first), &[before, chunk].concat());
+        if first == 0 {
+            batch.put(&BATCHES, &key(body, first), &[&length, chunk].concat());
+        } else {
+            batch.put(&BATCHES, &key(body, first), chunk);
+        }
     };
     // A body without an item list is stored as a single chunk.
-    let items = ends(bytes, ITEMS_FIELD).unwrap_or_default();
-    for (next, end) in (1..).zip(items) {
+    let items = items_in_batch(bytes);
+    let mut end = bytes.len() - items.len();
+    let mut next = 0;
+    for item in items_of(items) {
+        end += item.len();
+        next += Item::transaction_count_of(item) as u32;
         if end.saturating_sub(begin) >= CHUNK_BYTES && end < bytes.len() {
             put_chunk(first, bytes.get(begin..end).unwrap_or_default());
             (begin, first) = (end, next);
@@ -62,24 +69,47 @@ pub(super) fn read(db: &Db, body: &[u8]) -> Result<Vec<u8>, StateError> {
     complete.map(|(_, rest)| rest.to_vec()).ok_or_else(damaged)
 }
 
-/// Reads one item, or returns `None` if the batch has no item at `index`.
-pub(super) fn item(db: &Db, body: &[u8], index: u32) -> Result<Option<Item>, StateError> {
+/// Reads the item that contains a transaction of the batch, and the index of the transaction in that item.
+pub(super) fn item(db: &Db, body: &[u8], index: u32) -> Result<Option<(Item, usize)>, StateError> {
+    let decode = |(encoded, nth): (&[u8], usize)| {
+        Ok((decode_canonical(encoded).map_err(|_| BATCHES.damaged(body, "invalid item encoding"))?, nth))
+    };
     let last = db.last(&BATCHES, body, &key(body, index.saturating_add(1)))?;
-    let encoded = match last.as_ref().and_then(|(found, chunk)| item_in_chunk(body, found, chunk, index)) {
-        Some(encoded) => Some(encoded.to_vec()),
+    match last.as_ref().and_then(|(found, chunk)| item_in_chunk(body, found, chunk, index)) {
+        Some(found) => decode(found).map(Some),
         // Either the item does not exist or a chunk is missing. Reading the whole batch distinguishes the two
         // cases.
-        None => part(&read(db, body)?, &[ITEMS_FIELD, index as usize]).map(<[u8]>::to_vec),
-    };
-    let damaged = |_| BATCHES.damaged(body, "invalid item encoding");
-    encoded.map(|encoded| decode_canonical(&encoded)).transpose().map_err(damaged)
+        None => find(items_in_batch(&read(db, body)?), index as usize).map(decode).transpose(),
+    }
 }
 
-/// Returns the encoded item at `index` from the chunk whose key is `found`.
-fn item_in_chunk<'a>(body: &[u8], found: &[u8], chunk: &'a [u8], index: u32) -> Option<&'a [u8]> {
+/// Works like [`find`] on the chunk whose key is `found`.
+fn item_in_chunk<'a>(body: &[u8], found: &[u8], chunk: &'a [u8], index: u32) -> Option<(&'a [u8], usize)> {
     let first = u32::from_be_bytes(found.get(body.len()..)?.try_into().ok()?);
-    match first {
-        0 => part(chunk.get(4..)?, &[ITEMS_FIELD, index as usize]),
-        _ => nth(chunk, index.checked_sub(first)? as usize),
+    let items = if first == 0 { items_in_batch(chunk.get(4..)?) } else { chunk };
+    find(items, index.checked_sub(first)? as usize)
+}
+
+/// Returns the encoded item that contains transaction `index`, and the index of the transaction in that item.
+fn find(items: &[u8], mut index: usize) -> Option<(&[u8], usize)> {
+    for item in items_of(items) {
+        let count = Item::transaction_count_of(item);
+        if index < count {
+            return Some((item, index));
+        }
+        index -= count;
     }
+    None
+}
+
+/// Returns the concatenated items of an encoded batch, or of its first chunk.
+fn items_in_batch(bytes: &[u8]) -> &[u8] {
+    elements(bytes, ITEMS_FIELD).unwrap_or_default()
+}
+
+fn items_of(mut items: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let length = nth(items, 0)?.len();
+        items.split_off(..length)
+    })
 }

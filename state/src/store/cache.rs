@@ -58,8 +58,14 @@ impl RowCache {
     pub(super) fn update(&mut self, hash: Digest, value: Option<&[u8]>) {
         let young = self.young.remove(&hash);
         self.young_bytes -= young.as_ref().map_or(0, |value| value.len() + ENTRY_BYTES);
-        if let (Some(_), Some(value)) = (self.old.remove(&hash).or(young), value) {
-            self.insert(hash, value.to_vec());
+        if let (Some(mut cached), Some(value)) = (self.old.remove(&hash).or(young), value) {
+            // The buffer is reused only at the same length, because the budget counts no spare capacity.
+            if cached.len() == value.len() {
+                cached.copy_from_slice(value);
+            } else {
+                cached = value.to_vec();
+            }
+            self.insert(hash, cached);
         }
     }
 }

@@ -12,6 +12,7 @@ use std::ops::Bound::{Excluded, Included};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use cybermesh_proto::Height;
+use smallvec::SmallVec;
 
 use super::{INDEX, StateReader, UNINDEXED, floors, keys};
 use crate::bytes::{Reader, put_bytes};
@@ -19,14 +20,16 @@ use crate::db::Batch;
 use crate::error::StateError;
 use crate::expiry::Floor;
 
-/// A table file is due at 131,072 keys, which take about 12 MB of memory.
+/// A table file is due at 131,072 keys, which take about 14 MB of memory.
 const FILE_KEYS: usize = 128 * 1024;
 /// A table file is also due after 4,096 heights, which bounds the rows that a start reads on a quiet chain.
 const FILE_HEIGHTS: u64 = 4096;
 /// A commit writes the file itself at twice the due size, in case no other thread has done so.
 const TAIL_KEYS_MAX: usize = 2 * FILE_KEYS;
 
-type Keys = BTreeSet<Box<[u8]>>;
+/// The key of an ID has 47 bytes, and so needs no allocation.
+pub(super) type Key = SmallVec<[u8; 48]>;
+type Keys = BTreeSet<Key>;
 
 /// The keys that are in no table file yet.
 #[derive(Default)]
@@ -46,7 +49,7 @@ struct Tail {
 }
 
 /// Writes the keys of a block as one row.
-pub(super) fn put(batch: &mut Batch<'_>, height: Height, keys: &[Box<[u8]>]) {
+pub(super) fn put(batch: &mut Batch<'_>, height: Height, keys: &[Key]) {
     if !keys.is_empty() {
         let mut row = Vec::with_capacity(keys.iter().map(|key| key.len() + 2).sum());
         keys.iter().for_each(|key| put_bytes(&mut row, key));
@@ -60,7 +63,7 @@ impl StateReader {
     }
 
     /// Adds the keys of a block that is on disk.
-    pub(super) fn add_to_index(&self, height: Height, keys: Vec<Box<[u8]>>) {
+    pub(super) fn add_to_index(&self, height: Height, keys: Vec<Key>) {
         self.tail(|tail| {
             tail.open.extend(keys);
             tail.height = height;
@@ -77,7 +80,7 @@ impl StateReader {
         let mut open = Keys::new();
         for row in self.db.scan(&UNINDEXED, &keys::at(self.floors.get(Floor::Unindexed)), keys::END)? {
             let (name, bytes) = row?;
-            let keys = Reader::new(&bytes).list(|reader| reader.bytes().map(Box::from));
+            let keys = Reader::new(&bytes).list(|reader| reader.bytes().map(Key::from_slice));
             open.extend(keys.ok_or_else(|| UNINDEXED.damaged(&name, "invalid list of keys"))?);
         }
         self.tail(|tail| *tail = Tail { open, height: self.newest().height, ..Tail::default() });
@@ -101,7 +104,7 @@ impl StateReader {
             (Arc::clone(&tail.sealed), tail.height.next())
         });
         if !sealed.is_empty() {
-            self.db.ingest(&INDEX, sealed.iter().map(|key| &**key))?;
+            self.db.ingest(&INDEX, sealed.iter().map(Key::as_slice))?;
         }
         let mut batch = self.db.batch();
         floors::put(&mut batch, Floor::Unindexed, floor);

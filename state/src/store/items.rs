@@ -1,40 +1,31 @@
-//! The outcomes of a block's items, and the inclusion proofs that receipts need.
+//! The outcomes of a block's transactions.
 //!
-//! Each block has one run-length encoded row. If all items have the same outcome, the row has one run per
-//! batch.
+//! Each event of a bundle is a transaction, and so is each other item. Each block has one run-length encoded row. If all
+//! transactions have the same outcome, the row has one run per batch.
 //!
 //! ```text
 //!   length-prefixed batch references (canonical CBOR)
-//!   for each run: batch, index of the first item, item count, outcome      (varints)
+//!   for each run: batch, index of the first transaction, count, outcome     (varints)
 //! ```
-//!
-//! The store keeps no proof per item. A proof rebuilds the block's leaves from these outcomes and from the
-//! batches in the payload store. The rebuilt root must equal the root in the decision, which detects a
-//! modified batch or outcome.
-
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_proto::consensus::{Batch, BatchRef, Decision};
+use cybermesh_proto::Height;
+use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
-use cybermesh_proto::merkle::Path;
-use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
-use cybermesh_proto::{BatchId, Count, Height};
 use serde::{Deserialize, Serialize};
 
 use super::{ITEMS, StateReader, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
-use crate::error::{StateError, ensure_equal};
+use crate::error::StateError;
 use crate::expiry::Floor;
 
-/// The location and outcome of a decided item.
+/// The location and outcome of a decided transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ItemEntry {
-    /// The batch that contains the item.
+    /// The batch that contains the transaction.
     pub batch: BatchRef,
-    /// The index of the item in that batch.
+    /// The index among the transactions of that batch.
     pub index_in_batch: u32,
     /// The numeric outcome code.
     pub outcome: u16,
@@ -50,7 +41,7 @@ impl Wire for Batches {
     const BYTES_MAX: usize = 64 * BLOCK_BATCHES_MAX + 16;
 }
 
-/// Consecutive items of one batch that have the same outcome.
+/// Consecutive transactions of one batch that have the same outcome.
 struct OutcomeRun {
     batch: u32,
     first_index: u32,
@@ -91,7 +82,7 @@ fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<OutcomeRun>)> {
     Some((batches.0.into_vec(), reader.list(run)?))
 }
 
-/// Finds the item at `index` of the block by counting through the runs.
+/// Finds the entry at `index` of the block by counting through the runs.
 fn find(batches: &[BatchRef], runs: &[OutcomeRun], mut index: u32) -> Option<ItemEntry> {
     for run in runs {
         if index < run.count {
@@ -108,7 +99,7 @@ fn find(batches: &[BatchRef], runs: &[OutcomeRun], mut index: u32) -> Option<Ite
 }
 
 impl StateReader {
-    /// Returns the items of a block in order. Height 0 has no items.
+    /// Returns the entries of a block's transactions in order. Height 0 has none.
     pub fn items(&self, height: Height) -> Result<Vec<ItemEntry>, StateError> {
         if height == Height::ZERO {
             return Ok(Vec::new());
@@ -128,7 +119,7 @@ impl StateReader {
         Ok(items)
     }
 
-    /// Returns one item of a block without listing the others, or `None` if `index` is out of range.
+    /// Returns one entry of a block without listing the others, or `None` if `index` is out of range.
     pub fn item(&self, height: Height, index: u32) -> Result<Option<ItemEntry>, StateError> {
         let (batches, runs) = self.runs(Floor::Journal, height)?;
         Ok(find(&batches, &runs, index))
@@ -144,77 +135,6 @@ impl StateReader {
         let row = self.retained(floor, height, || self.db.get_required(&ITEMS, &key))?;
         decode(&row).ok_or_else(|| ITEMS.damaged(&key, "invalid item list"))
     }
-}
-
-/// An item and its outcome, with an inclusion proof against a decision.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct TxProof {
-    /// The item and its outcome.
-    pub leaf: TxLeaf,
-    /// The path to the decision's transaction root.
-    pub path: Path,
-    /// The decision of the item's block.
-    pub decision: Decision,
-}
-
-impl StateReader {
-    /// Rebuilds the transaction leaves of a block. `load` returns the bytes of a batch.
-    pub fn tx_leaves(
-        &self,
-        height: Height,
-        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
-    ) -> Result<Vec<TxLeaf>, StateError> {
-        let key = keys::at(height);
-        let mut batches: BTreeMap<BatchId, Batch> = BTreeMap::new();
-        let mut leaves = Vec::new();
-        for (index, item) in (0..).zip(self.items(height)?) {
-            let from = match batches.entry(item.batch.id) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new
-                    .insert(self.retained(Floor::Journal, height, || load_batch(&key, &item.batch, &load))?),
-            };
-            let found = from.items.get(item.index_in_batch as usize);
-            let found = found.ok_or_else(|| ITEMS.damaged(&key, "no such item in its batch"))?;
-            leaves.push(TxLeaf {
-                index: Count::new(index),
-                author: item.batch.author,
-                outcome: item.outcome,
-                item: found.clone(),
-            });
-        }
-        Ok(leaves)
-    }
-
-    /// Returns an item with its inclusion proof, or `None` if the block has no such item.
-    pub fn tx_proof(
-        &self,
-        height: Height,
-        index: u32,
-        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
-    ) -> Result<Option<TxProof>, StateError> {
-        let Some(decision) = self.decision(height)? else {
-            return Ok(None);
-        };
-        let leaves = self.tx_leaves(height, load)?;
-        let tree = TxLeaf::tree(&leaves);
-        ensure_equal("root of the block's transactions", &decision.tx.root, &tree.root())?;
-        let path = tree.path(index as usize).and_then(List::new);
-        let leaf = leaves.into_iter().nth(index as usize);
-        Ok(leaf.zip(path).map(|(leaf, path)| TxProof { leaf, path, decision }))
-    }
-}
-
-fn load_batch(
-    key: &[u8],
-    reference: &BatchRef,
-    load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
-) -> Result<Batch, StateError> {
-    let bytes = load(reference)?;
-    let bytes = bytes.ok_or_else(|| ITEMS.damaged(key, "a batch of the block is missing"))?;
-    let batch: Batch =
-        decode_canonical(&bytes).map_err(|_| ITEMS.damaged(key, "a batch of the block cannot be decoded"))?;
-    ensure_equal("batch ID", &reference.id, &batch.header.id())?;
-    Ok(batch)
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use std::ops::RangeInclusive;
 use cybermesh_executor::applied::DecidedItem;
 use cybermesh_proto::{Class, Code, Height, ItemId};
 
+use super::index::Key;
 use super::{INDEX, StateReader, keys};
 use crate::bytes::put_bytes;
 use crate::error::{StateError, ensure_within};
@@ -54,8 +55,8 @@ pub struct Page {
 }
 
 /// Returns the index keys for the items of a block.
-pub(super) fn keys_of(height: Height, items: &[DecidedItem]) -> Vec<Box<[u8]>> {
-    let mut keys = Vec::with_capacity(2 * items.len());
+pub(super) fn keys_of(height: Height, items: &[DecidedItem]) -> Vec<Key> {
+    let mut keys = Vec::with_capacity(items.len());
     for (index, item) in (0..).zip(items) {
         let position = ItemPosition { height, index };
         let tag = if is_final(item.outcome) { FINAL } else { OPEN };
@@ -75,23 +76,22 @@ pub fn is_final(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| code.class() == Class::Final)
 }
 
-/// Returns the beginning of a key in the ID index, with room for a position.
-fn by_id(id: &ItemId, tag: u8) -> Vec<u8> {
-    let mut name = Vec::with_capacity(ID_BYTES + 1 + POSITION_BYTES);
-    name.extend([keys::KEY_VERSION, BY_ID]);
-    name.extend(id.0.as_bytes());
+/// Returns the beginning of a key in the ID index.
+fn by_id(id: &ItemId, tag: u8) -> Key {
+    let mut name = Key::from_slice(&[keys::KEY_VERSION, BY_ID]);
+    name.extend_from_slice(id.0.as_bytes());
     name.push(tag);
     name
 }
 
 /// Returns the beginning of a key in the case index, with room for a position. Each text has a length prefix, so that
 /// adjacent texts are unambiguous.
-fn by_case(tenant: &str, correlation: &str) -> Vec<u8> {
+fn by_case(tenant: &str, correlation: &str) -> Key {
     let mut name = Vec::with_capacity(4 + tenant.len() + correlation.len() + POSITION_BYTES);
     name.extend([keys::KEY_VERSION, BY_CASE]);
     put_bytes(&mut name, tenant.as_bytes());
     put_bytes(&mut name, correlation.as_bytes());
-    name
+    Key::from_vec(name)
 }
 
 /// Returns whether the positions after this beginning of a key are stored newest first.
@@ -99,11 +99,11 @@ fn is_descending(name: &[u8]) -> bool {
     name.get(1) == Some(&BY_ID) && name.get(ID_BYTES) == Some(&OPEN)
 }
 
-fn key_of(mut name: Vec<u8>, ItemPosition { height, index }: ItemPosition) -> Box<[u8]> {
+fn key_of(mut name: Key, ItemPosition { height, index }: ItemPosition) -> Key {
     let (height, index) = if is_descending(&name) { (!height.get(), !index) } else { (height.get(), index) };
-    name.extend(height.to_be_bytes());
-    name.extend(index.to_be_bytes());
-    name.into()
+    name.extend_from_slice(&height.to_be_bytes());
+    name.extend_from_slice(&index.to_be_bytes());
+    name
 }
 
 impl StateReader {

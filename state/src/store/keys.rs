@@ -41,7 +41,17 @@ pub(crate) fn number(number: u64) -> Vec<u8> {
 
 /// Returns the key in `rows` of the state key with this subtree and hash.
 pub(crate) fn row(subtree: &[u8], hash: &Digest) -> Vec<u8> {
-    key(&[subtree, hash.as_bytes()])
+    let mut name = Vec::with_capacity(1 + subtree.len() + hash.as_bytes().len());
+    write_row(&mut name, subtree, hash);
+    name
+}
+
+/// Works like [`row`], but reuses a buffer.
+pub(crate) fn write_row(name: &mut Vec<u8>, subtree: &[u8], hash: &Digest) {
+    name.clear();
+    name.push(KEY_VERSION);
+    name.extend_from_slice(subtree);
+    name.extend_from_slice(hash.as_bytes());
 }
 
 /// Returns the key of the tile row that starts at hash index `first`.

@@ -33,6 +33,7 @@ pub(crate) mod rows;
 mod scrub;
 pub mod search;
 mod tiles;
+mod transactions;
 mod versions;
 
 use std::path::Path;
@@ -49,7 +50,7 @@ use crate::owner::Owner;
 
 pub use commit::Commit;
 pub use head::HeadSummary;
-pub use items::{ItemEntry, TxProof};
+pub use items::ItemEntry;
 pub use journal::{ItemPosition, Page, is_final};
 pub use keys::prefix_end;
 pub use load::{InitialLoader, InitialState};
@@ -57,6 +58,7 @@ pub use outbox::OutboxLeaf;
 pub use prune::Horizon;
 pub use reads::ConsensusContext;
 pub use tiles::Log;
+pub use transactions::{Transaction, TxProof};
 pub use versions::Version;
 
 pub(crate) use head::Head;

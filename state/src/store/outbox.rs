@@ -1,21 +1,21 @@
 //! The outbox, which stores each block's outbound records until they are pruned.
 //!
 //! One row per block lists its leaves in order. An entry has a topic, partition, sequence number and hash,
-//! plus either a small inline leaf or the index of the item from which the leaf is rebuilt. One row per
-//! partition and block maps sequence numbers to heights. A rebuilt leaf is checked against its hash, so the
-//! node never publishes a wrong item.
+//! plus either a small inline leaf or the index of the transaction from which the leaf is rebuilt, with the message of
+//! a policy's denial. One row per partition and block maps sequence numbers to heights. The node checks a rebuilt leaf against its hash, so it
+//! never publishes a wrong item.
 
 use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::{OutboundBody, OutboundRow};
-use cybermesh_proto::merkle::{BlockTree, leaf_hash};
+use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::{Digest, Height};
 
 use super::journal::PAGE_MAX;
 use super::{OUTBOX, RUNS, StateReader, keys};
 use crate::bytes::{Reader, number_from, put_bytes, put_varint};
 use crate::db::Batch;
-use crate::error::{StateError, ensure_equal, ensure_within};
+use crate::error::{StateError, ensure_within};
 use crate::expiry::Floor;
 
 /// An outbox leaf and its position in the chain.
@@ -84,9 +84,10 @@ fn encode(leaves: &[OutboundRow]) -> Vec<u8> {
                 row.push(0);
                 put_bytes(&mut row, bytes);
             }
-            OutboundBody::Item { index } => {
+            OutboundBody::Item { index, message } => {
                 row.push(1);
                 put_varint(&mut row, u64::from(*index));
+                put_bytes(&mut row, message.as_bytes());
             }
         }
     }
@@ -100,7 +101,10 @@ fn leaf(reader: &mut Reader<'_>) -> Option<OutboundRow> {
     let leaf_hash = Digest::new(reader.array()?);
     let body = match reader.array::<1>()? {
         [0] => OutboundBody::Inline(reader.bytes()?.to_vec()),
-        [1] => OutboundBody::Item { index: reader.varint_u32()? },
+        [1] => OutboundBody::Item {
+            index: reader.varint_u32()?,
+            message: str::from_utf8(reader.bytes()?).ok()?.into(),
+        },
         _ => return None,
     };
     Some(OutboundRow { topic, partition, seq, leaf_hash, body })
@@ -170,20 +174,5 @@ impl StateReader {
     pub fn outbox_path(&self, height: Height, position: u32) -> Result<Option<Vec<Digest>>, StateError> {
         let hashes: Vec<_> = self.outbox(height)?.iter().map(|leaf| leaf.row.leaf_hash).collect();
         Ok(BlockTree::of_hashes(&hashes).path(position as usize))
-    }
-
-    /// Returns the bytes of a leaf after checking them against its hash. `rebuild` derives a leaf from its
-    /// item if the leaf is not inline.
-    pub fn outbox_bytes<E: From<StateError>>(
-        &self,
-        leaf: &OutboxLeaf,
-        rebuild: impl FnOnce(u32) -> Result<Vec<u8>, E>,
-    ) -> Result<Vec<u8>, E> {
-        let bytes = match &leaf.row.body {
-            OutboundBody::Inline(bytes) => bytes.clone(),
-            OutboundBody::Item { index } => rebuild(*index)?,
-        };
-        ensure_equal("hash of an outbound leaf", &leaf.row.leaf_hash, &leaf_hash(&bytes))?;
-        Ok(bytes)
     }
 }

@@ -65,9 +65,14 @@ pub(super) fn is_ordered(key: &[u8]) -> bool {
 /// Encodes a value of `rows`.
 pub(crate) fn encode(key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(2 + key.len() + value.len());
-    put_bytes(&mut bytes, key);
-    bytes.extend_from_slice(value);
+    encode_into(&mut bytes, key, value);
     bytes
+}
+
+fn encode_into(bytes: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+    bytes.clear();
+    put_bytes(bytes, key);
+    bytes.extend_from_slice(value);
 }
 
 /// Splits the value that `rows` stores under `name` into key and value.
@@ -108,14 +113,18 @@ pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree)
             (None, _) if is_ordered(key) => batch.put(&KEYS, &keys::key(&[key]), &[]),
             _ => {}
         }
-        changes.push((name_of(key, hash), key, new));
+        changes.push((subtree_of(key).unwrap_or_default(), hash, key, new));
     }
     // The memtable inserts sorted keys faster.
-    changes.sort_unstable();
-    for (name, key, new) in changes {
-        match new {
-            Some(value) => batch.put(&ROWS, &name, &encode(key, value)),
-            None => batch.delete(&ROWS, &name),
+    changes.sort_unstable_by_key(|(subtree, hash, ..)| (*subtree, *hash));
+    let (mut name, mut row) = (Vec::new(), Vec::new());
+    for (subtree, hash, key, new) in changes {
+        keys::write_row(&mut name, subtree, hash);
+        if let Some(value) = new {
+            encode_into(&mut row, key, value);
+            batch.put(&ROWS, &name, &row);
+        } else {
+            batch.delete(&ROWS, &name);
         }
     }
     // The record has the height that it restores, so it expires with the floor of that height.

@@ -5,11 +5,11 @@ use cybermesh_executor::tree::TreeView;
 use cybermesh_executor::view::ViewError;
 use cybermesh_proto::consensus::{BatchRef, Decision};
 use cybermesh_proto::merkle::{leaf_hash, root_of};
-use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::{key_hash, value_hash};
 use cybermesh_proto::{Digest, Height};
 
 use super::tiles::TILE;
+use super::transactions::Transaction;
 use super::{
     AUDIT, DECISIONS, ENTRIES, ITEMS, KEYS, Log, OUTBOX, ROWS, SEGMENTS, StateReader, TILES, keys, rows,
     search,
@@ -174,9 +174,9 @@ impl StateReader {
             }),
             other => other,
         };
-        let leaves = self.tx_leaves(height, load)?;
-        let is_equal = TxLeaf::tree(&leaves).root() == decision.tx.root;
+        let transactions = self.transactions(height, load)?;
+        let is_equal = Transaction::tree(&transactions).root() == decision.tx.root;
         ensure(is_equal, &ITEMS, &keys::at(height), "the outcomes differ from the decision")?;
-        Ok(leaves.iter().map(|leaf| leaf.item.bytes().len()).sum())
+        Ok(Transaction::item_bytes(&transactions))
     }
 }

@@ -81,7 +81,7 @@ pub const CASE: &str = "case";
 
 /// Commits blocks whose events all belong to [`CASE`].
 pub fn commit_one_case(store: &mut StateStore, shape: &BlockShape, blocks: usize) -> Vec<TestBlock> {
-    commit_edited(store, shape, blocks, |event| CASE.clone_into(&mut event.correlation))
+    commit_edited(store, shape, blocks, |event| event.correlation = CASE.into())
 }
 
 /// Commits blocks after `edit` has changed the search keys of each event.

@@ -45,11 +45,12 @@ async function messageAbout(cluster, event, query) {
 }
 
 export const tests = {
-  async 'proof=false leaves at most a quarter of a message about a hybrid-signed event'(t) {
+  async 'proof=false shortens a message, which has no signature of the producer either way'(t) {
     const { cluster, event } = await shared();
     const [full, brief] = [await messageAbout(cluster, event, ''), await messageAbout(cluster, event, '&proof=false')];
     t.diagnostic(`message: ${full.length} bytes, ${brief.length} with proof=false (${Math.round((100 * brief.length) / full.length)} %)`);
-    assert.ok(brief.length <= full.length / 4);
+    assert.ok(brief.length < full.length);
+    assert.ok(full.length - brief.length < 2420, 'the smallest ML-DSA signature would not fit');
   },
 
   async 'the server filters by severity, type, subject and case'() {

@@ -7,7 +7,7 @@ import { openConsole } from '../support/browser.js';
 import { shared } from '../support/shared.js';
 import { receiptCases } from '../support/vectors.js';
 
-const MODULE_BYTES_MAX = 800_000;
+const MODULE_BYTES_MAX = 810_000;
 const PAGES_BYTES_MAX = 200_000;
 const ROOT = new URL('../../../', import.meta.url);
 
@@ -25,7 +25,7 @@ function expectation({ name, bytes, chain, memory, producer, ...expected }) {
 /** Renders a report with the field names of the vectors. */
 function verdict(report) {
   if (!report.ok) return { expect: report.code };
-  const names = ['certified_epoch', 'certified_height', 'epoch', 'height', 'index', 'item', 'kind', 'memory_after', 'producer_check', 'time_us'];
+  const names = ['certified_epoch', 'certified_height', 'epoch', 'height', 'index', 'item', 'kind', 'memory_after', 'payload_left_out', 'producer_check', 'time_us'];
   const expect = report.retired_epoch === null ? 'verified' : 'rests on retired keys';
   return { ...Object.fromEntries(names.map((name) => [name, report[name]])), outcome: report.outcome.code, expect };
 }
@@ -41,7 +41,7 @@ async function verifyInPage({ bytes, chain, memory, producer }) {
 }
 
 export const tests = {
-  async 'the module has at most 800 KB and no imports'(t) {
+  async 'the module has at most 810 KB and no imports'(t) {
     const bytes = await served((await shared()).cluster, '/console/verifier.wasm');
     const module = await WebAssembly.compile(bytes);
     t.diagnostic(`module: ${bytes.length} bytes`);

@@ -9,7 +9,7 @@ import { openTab } from '../support/browser.js';
 import { expectAccessible } from '../support/accessibility.js';
 import { run, scratch } from '../support/processes.js';
 import { ATTACKER, shared } from '../support/shared.js';
-import { receiptCase } from '../support/vectors.js';
+import { receiptCase, receiptCases } from '../support/vectors.js';
 import { lazy } from '../support/wait.js';
 
 const FILE = join(scratch, 'verify.html');
@@ -98,6 +98,13 @@ export const tests = {
   async 'the rejection of one copy does not read as final'() {
     const { chain, bytes } = receiptCase('an outcome of class author');
     await (await check(chain, bytes)).shows('authn.deny.revoked', 'Another copy may have been applied later.');
+  },
+
+  async 'a receipt without its payload verifies and says so'() {
+    const { chain, bytes } = receiptCase(receiptCases().find((one) => one.payload_left_out && one.expect === 'verified').name);
+    const tab = await check(chain, bytes);
+    await tab.concludes('The receipt is verified.');
+    await tab.shows('leaves out the payload');
   },
 
   async 'the served page verifies a receipt, too'() {

@@ -33,6 +33,12 @@ struct Options {
     /// Events in a block.
     #[arg(long, default_value_t = 2048)]
     block: u64,
+    /// Events in a bundle.
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=256))]
+    bundle: u64,
+    /// Threads that hash a block. With more than one, only the times of the first thread are meaningful.
+    #[arg(long, default_value_t = 1)]
+    threads: usize,
     /// Blocks in a round. Each round gets a line of times, and the last round gives the counts.
     #[arg(long, default_value_t = 256)]
     blocks: u64,
@@ -68,9 +74,9 @@ fn main() {
 
 fn run(replica: &mut Replica<'_>, options: &Options) {
     println!(
-        "| events so far | receive, µs | execution and tree | write | pruning | compaction | all but receive |"
+        "| events so far | receive, µs | execution and tree | write | pruning | compaction | all but receive | serial | events/s at most |"
     );
-    println!("|---:|---:|---:|---:|---:|---:|---:|");
+    println!("|---:|---:|---:|---:|---:|---:|---:|---:|---:|");
     let events = (options.blocks * options.block) as f64;
     let mut meter = Meter::default();
     for _ in 0..options.rounds {
@@ -81,9 +87,10 @@ fn run(replica: &mut Replica<'_>, options: &Options) {
         let compaction = (process_us() - before - own.cpu) / events;
         let [receive, execute, write, prune] = [Stage::Receive, Stage::Execute, Stage::Write, Stage::Prune]
             .map(|stage| meter.cpu_us.get(&stage).unwrap_or(&0.0) / events);
-        let all = execute + write + prune + compaction;
-        let times = [receive, execute, write, prune, compaction, all].map(|us| format!("{us:.1}"));
-        println!("| {} | {} |", replica.events, times.join(" | "));
+        let serial = execute + write + prune;
+        let times = [receive, execute, write, prune, compaction, serial + compaction, serial]
+            .map(|us| format!("{us:.1}"));
+        println!("| {} | {} | {:.0} |", replica.events, times.join(" | "), 1e6 / serial);
     }
     println!("\n| count | for one event | for one block |\n|---|---:|---:|");
     for (name, count) in meter.counts {

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 
-use cybermesh_effects::items::{NETWORK, signed_with};
+use cybermesh_effects::items::{NETWORK, bundle};
 use cybermesh_effects::policy_load::{for_typical, typical};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::Writes;
@@ -17,9 +16,8 @@ use cybermesh_executor::secret::Secret;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::Tree;
 use cybermesh_proto::consensus::{Batch, BatchRef, Item};
-use cybermesh_proto::event::{Demand, SignedEvent, Signer, verify_batch};
+use cybermesh_proto::event::{Demand, Signer, verify_batch};
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Height, ItemId};
@@ -39,7 +37,7 @@ const PAYLOAD_BYTES: usize = 512;
 /// A chain under full load decides a block every 100 ms.
 const BLOCK_MS: u64 = 100;
 /// A batch of 256 events is well below the limit of its bytes.
-const BATCH_EVENTS: usize = 256;
+const BATCH_EVENTS: u64 = 256;
 /// A node looks for small table files every 20 s.
 const MERGE_BLOCKS: u64 = 20_000 / BLOCK_MS;
 
@@ -51,10 +49,14 @@ pub(crate) struct Replica<'a> {
     payload: PayloadStore,
     /// The number of events so far.
     pub(crate) events: u64,
+    /// The number of bundles so far.
+    bundles: usize,
+    /// The last sequence number of each producer.
+    seqs: Vec<u64>,
 }
 
 fn accounts() -> Vec<Account> {
-    (0..PRODUCERS).map(|number| Account::producer(&format!("load-{number}"), TENANT).ed25519_only()).collect()
+    (0..PRODUCERS).map(|number| Account::producer(&format!("load-{number}"), TENANT)).collect()
 }
 
 fn chain() -> TestChain {
@@ -93,6 +95,7 @@ impl<'a> Replica<'a> {
     pub(crate) fn create(folder: &Path, options: &'a Options) -> Self {
         let accounts = accounts();
         let mut chain = chain();
+        chain.chain = chain.chain.with_threads(options.threads);
         let writes = first_rows(&chain, &accounts, options);
         let tree = Tree::default().update(&writes, |id| Secret::FIRST.salt(Height::ZERO, id)).unwrap();
         chain.parent.state_root = tree.tree.root();
@@ -105,15 +108,26 @@ impl<'a> Replica<'a> {
         let state = StateStore::open(&folder.join("state"), &owner, &memory).unwrap();
         let payload = PayloadStore::open(&folder.join("payload"), &owner, &memory).unwrap();
         state.compact().unwrap();
-        Self { options, accounts, chain, state, payload, events: 0 }
+        Self {
+            options,
+            seqs: vec![0; accounts.len()],
+            accounts,
+            chain,
+            state,
+            payload,
+            events: 0,
+            bundles: 0,
+        }
     }
 
     /// Decides the next block.
     pub(crate) fn block(&mut self, meter: &mut Meter) {
         let now_ms = BEGIN_MS + self.chain.parent.height.next().get() * BLOCK_MS;
         let header = self.chain.header(now_ms);
-        let items: Vec<_> = (0..self.options.block).map(|_| self.next_item(now_ms)).collect();
-        let batches = items.chunks(BATCH_EVENTS).map(|items| self.receive(items, meter));
+        let Options { block, bundle, .. } = *self.options;
+        let sizes = (0..block).step_by(bundle as usize).map(|done| bundle.min(block - done));
+        let items: Vec<_> = sizes.map(|size| self.next_bundle(size, now_ms)).collect();
+        let batches = items.chunks((BATCH_EVENTS / bundle) as usize).map(|items| self.receive(items, meter));
         let (references, batches): (Vec<_>, Vec<_>) = batches.unzip();
         let TestChain { chain, parent, .. } = &self.chain;
         let execute = || apply(&self.state, chain, &CountSignatures, parent, &header, &batches).unwrap();
@@ -141,22 +155,29 @@ impl<'a> Replica<'a> {
         meter.measure(Stage::Prune, || self.prune(header.height));
     }
 
-    fn next_item(&mut self, now_ms: u64) -> Item {
+    /// Returns a bundle of the next producer in turn.
+    fn next_bundle(&mut self, size: u64, now_ms: u64) -> Item {
+        let producer = self.bundles % self.accounts.len();
+        self.bundles += 1;
+        let events: Vec<_> = (0..size).map(|_| self.next_event(producer, now_ms)).collect();
+        bundle(&self.accounts[producer], &events)
+    }
+
+    fn next_event(&mut self, producer: usize, now_ms: u64) -> Event {
         let Options { subjects, stored, .. } = *self.options;
-        let account = &self.accounts[(self.events % PRODUCERS) as usize];
         let event = finding(subjects, stored + self.events, now_ms, PAYLOAD_BYTES);
         let event = if self.options.policy { for_typical(event, self.events) } else { event };
-        let event = Event {
+        self.events += 1;
+        self.seqs[producer] += 1;
+        Event {
             schema_version: 1,
             network: NETWORK.into(),
             tenant: TENANT.into(),
-            producer: account.kid().0.as_bytes().to_vec(),
-            seq: self.events / PRODUCERS + 1,
+            producer: self.accounts[producer].kid().0.as_bytes().to_vec(),
+            seq: self.seqs[producer],
             content_sha256: sha256(&[&event.payload]).as_bytes().to_vec(),
             ..event
-        };
-        self.events += 1;
-        signed_with(account, &event, &[Algorithm::Ed25519])
+        }
     }
 
     /// Treats the items as a batch from a peer.
@@ -165,23 +186,22 @@ impl<'a> Replica<'a> {
         let header = &batch.header;
         let reference = BatchRef { id: header.id(), author: header.author, batch_seq: header.batch_seq };
         if self.options.state_only {
-            return (reference, DecodedBatch::new(batch).unwrap());
+            return (reference, DecodedBatch::new(&batch).unwrap());
         }
         let bytes = encode_canonical(&batch);
-        let bundles: BTreeMap<_, _> = self.accounts.iter().map(|one| (one.kid(), &one.key.bundle)).collect();
+        let key_lists: BTreeMap<_, _> =
+            self.accounts.iter().map(|one| (one.kid(), &one.key.key_list)).collect();
         let decoded = meter.measure(Stage::Receive, || {
             let batch: Batch = decode_canonical(&bytes).unwrap();
-            assert_eq!(Batch::root(&batch.items), batch.header.root);
-            let events = batch.items.iter().map(|item| {
-                let Item::Event(bytes) = item else { unreachable!("the load has only events") };
-                let event = SignedEvent::decode_shared(bytes.share()).unwrap();
-                let signer = Signer { bundle: bundles[&event.producer()], demand: Demand::Ed25519 };
-                (event, signer)
+            let bundles = batch.items.iter().map(|item| {
+                let bundle = item.bundle().unwrap().clone();
+                let signer =
+                    Signer { key_list: key_lists[&bundle.seal().producer()], demand: Demand::AllKeys };
+                (bundle, signer)
             });
-            let verified = verify_batch(events.collect(), &CountSignatures);
+            assert!(verify_batch(bundles.collect(), &CountSignatures).iter().all(Result::is_ok));
             self.payload.put(&[Payload::Batch(header.reg, reference.id, &bytes)]).unwrap();
-            let events = verified.into_iter().map(|event| Some(Arc::new(event.unwrap().into_inner())));
-            DecodedBatch::with_events(&batch, events).unwrap()
+            DecodedBatch::new(&batch).unwrap()
         });
         (reference, decoded)
     }

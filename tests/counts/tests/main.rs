@@ -3,18 +3,20 @@
 
 use std::process::Command;
 
-/// The limits for one event with new subjects, for one event with Zipf's law, and for an empty block.
+/// The limits for one event in a bundle of 64 with new subjects and with Zipf's law, for an empty block, and for a single
+/// event.
 ///
 /// Each limit lies at most a few percent above the count of a build with debug assertions. Lower a limit when its count falls.
-/// Raise a limit only if the change is worth its cost to every node.
-const LIMITS: [(&str, [f64; 3]); 7] = [
-    ("puts and deletes", [1.2, 0.57, 18.0]),
-    ("bytes written", [1230.0, 1370.0, 2050.0]),
-    ("reads", [0.01, 0.19, 7.0]),
-    ("synced writes", [0.005, 0.005, 2.0]),
-    ("SHA-256 blocks", [120.0, 103.0, 395.0]),
-    ("signature checks", [1.0, 1.0, 0.0]),
-    ("allocations", [75.0, 81.0, 355.0]),
+/// Raise a limit only if the change is worth its cost to every node. The first column must stay within 1,200 bytes,
+/// 80 blocks, 0.05 signature checks and 20 allocations.
+const LIMITS: [(&str, [f64; 4]); 7] = [
+    ("puts and deletes", [1.17, 0.53, 18.0, 1.34]),
+    ("bytes written", [1150.0, 1260.0, 2050.0, 3780.0]),
+    ("reads", [0.042, 0.22, 7.0, 0.01]),
+    ("synced writes", [0.005, 0.005, 2.0, 0.005]),
+    ("SHA-256 blocks", [57.0, 41.5, 385.0, 101.0]),
+    ("signature checks", [0.032, 0.032, 0.0, 2.0]),
+    ("allocations", [18.4, 18.8, 302.0, 43.0]),
 ];
 
 fn run(arguments: &str) -> String {
@@ -57,6 +59,11 @@ fn event_about_a_new_subject_stays_within_its_limits() {
 #[test]
 fn event_about_a_stored_subject_stays_within_its_limits() {
     expect_within_limits("--subjects zipf:10000", 2, 1);
+}
+
+#[test]
+fn single_event_stays_within_its_limits() {
+    expect_within_limits("--bundle 1", 2, 3);
 }
 
 #[test]

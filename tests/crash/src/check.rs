@@ -13,7 +13,7 @@ use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::{BatchId, Digest, Height, ItemId};
 use cybermesh_state::fixtures::{TENANT, all_events, find_all, key, leaf_bytes};
 use cybermesh_state::store::Log;
-use cybermesh_state::{ItemPosition, SafetyRecordStatus, StateError, StateReader, record_status};
+use cybermesh_state::{ItemPosition, SafetyRecordStatus, StateReader, record_status};
 use cybermesh_verify::check_state;
 
 use crate::acks::Acks;
@@ -157,7 +157,7 @@ fn outbox(reader: &StateReader, height: Height) -> Result<(), CrashError> {
     let count = decision.outbox.count.get();
     ensure(leaves.len() as u64 == count, || format!("wrong outbox size at height {height}"))?;
     for leaf in leaves.iter().step_by(5) {
-        let bytes = reader.outbox_bytes(leaf, |index| Ok::<_, StateError>(leaf_bytes(height, index)))?;
+        let bytes = leaf_bytes(leaf);
         let path = reader.outbox_path(height, leaf.position)?.unwrap_or_default();
         let position = u64::from(leaf.position);
         let valid = verify_inclusion(&leaf_hash(&bytes), position, count, &path, &decision.outbox.root);

@@ -53,7 +53,7 @@ fn genesis() -> Result<&'static TrustedGenesis, CrashError> {
         let mut genesis = cluster::genesis(
             &cluster::members("node", 4),
             Scheme::Ed25519,
-            &[(producer().bundle(), "detector")],
+            &[(producer().key_list(), "detector")],
         );
         // With short lags, the head of a snapshot has 97 blocks.
         genesis.limits.anchor_lag = 8;
@@ -72,21 +72,21 @@ fn quorum() -> Result<QuorumSignatures, CrashError> {
     QuorumSignatures::new(signed.collect()).ok_or_else(|| failed("cannot build a quorum"))
 }
 
-/// Returns the batch of the block after `parent`, if that block has one.
+/// Returns the batch of the block after `parent`, if that block has one. The batch is a bundle of three events.
 fn batch_after(parent: Height) -> Result<Option<Batch>, CrashError> {
     if !parent.get().is_multiple_of(4) {
         return Ok(None);
     }
     let number = parent.get() / 4 + 1;
-    let event = events::signed(&events::anomaly(&producer(), number), &producer());
-    let items = Vec::from_iter(ItemKind::Event.item(event));
+    let findings = [3 * number - 2, 3 * number - 1, 3 * number].map(|seq| events::anomaly(&producer(), seq));
+    let items = Vec::from_iter(ItemKind::Event.item(events::bundle(&producer(), &findings)));
     let header = BatchHeader {
         chain: genesis()?.chain(),
         author: ValidatorIndex::default(),
         epoch: Epoch::ZERO,
         batch_seq: BatchSeq::new(number),
         reg: parent,
-        count: Count::new(1),
+        count: Batch::transaction_count(&items),
         bytes: Batch::item_bytes(&items),
         root: Batch::root(&items),
     };
@@ -130,7 +130,7 @@ impl Replica {
             let id = batch.header.id();
             self.payload.put(&[Payload::Batch(reg, id, &encode_canonical(&batch))])?;
             references.push(BatchRef { id, author, batch_seq });
-            batches.push(DecodedBatch::new(batch).map_err(failed)?);
+            batches.push(DecodedBatch::new(&batch).map_err(failed)?);
         }
         let block = self.next_block(references)?;
         let header = &block.header;
@@ -245,16 +245,16 @@ impl Replica {
         let mut positions = Vec::new();
         for height in (reader.oldest_journal().get().max(1)..=newest.get()).map(Height::new) {
             let leaves = reader.tx_leaves(height, |batch| self.payload.batch(&batch.id))?;
-            ensure(leaves.len() == usize::from(height.get() % 4 == 1), || {
-                format!("the kept height {height} lacks its event")
+            ensure(leaves.len() == 3 * usize::from(height.get() % 4 == 1), || {
+                format!("the kept height {height} lacks events of its bundle")
             })?;
-            for leaf in leaves {
+            for (index, leaf) in (0..).zip(leaves) {
                 let id = leaf.item.identity().map_err(failed)?;
-                let is_listed = reader.positions_of(&id)? == [ItemPosition { height, index: 0 }];
+                let is_listed = reader.positions_of(&id)? == [ItemPosition { height, index }];
                 ensure(is_listed && reader.has_final_outcome(&id)?, || {
-                    format!("the event of the kept height {height} has not exactly one outcome")
+                    format!("event {index} of the kept height {height} has not exactly one outcome")
                 })?;
-                positions.push(ItemPosition { height, index: 0 });
+                positions.push(ItemPosition { height, index });
             }
         }
         let tenants = vec![events::anomaly(&producer(), 1).tenant];

@@ -1,9 +1,9 @@
 //! A load generator that sends events over gRPC until each event has a certified outcome.
 //!
 //! The load has one session for each node. If a connection breaks or stalls, its session resends the same
-//! bytes to the next node.
+//! bundles to the next node. The bundles have mixed sizes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +13,6 @@ use cybermesh::produce::Producer;
 use cybermesh_api::pb;
 use cybermesh_client::{Backoff, Channels, Client, ClientError, Endpoint};
 use cybermesh_keys::Signer as _;
-use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{ChainId, Class, Code, Digest};
 use tokio::sync::{mpsc, watch};
@@ -181,7 +180,7 @@ impl Load {
             sent.extend(
                 producers
                     .iter()
-                    .map(|producer| (producer.keys.bundle().kid().0, producer.seq.saturating_sub(1))),
+                    .map(|producer| (producer.keys.key_list().kid().0, producer.seq.saturating_sub(1))),
             );
         }
         Ok(sent)
@@ -192,8 +191,10 @@ impl Load {
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time without any outcome after which a session moves to the next node.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The maximum number of events in one request, about 100 KiB.
-const EVENTS_PER_MESSAGE: usize = 256;
+/// The maximum number of new events in one tick, about 100 KiB, and of bundles in one request.
+const PER_MESSAGE: usize = 256;
+/// The sizes of a session's bundles, in turn. A bundle is smaller if the pace allows no more events.
+const BUNDLE_SIZES: [usize; 7] = [1, 2, 16, 1, 5, 64, 3];
 /// The maximum number of requests queued for the connection.
 const MESSAGES: usize = 4;
 
@@ -220,20 +221,31 @@ struct Session {
     total: u64,
     /// The number of events generated so far.
     generated: u64,
-    /// The events without a certified outcome, by their number in the session.
-    waiting: BTreeMap<u64, Vec<u8>>,
+    /// The number of bundles generated so far.
+    bundles: usize,
+    /// The bundles that lack a certified outcome, by their number in the session.
+    waiting: BTreeMap<usize, Waiting>,
     told: Vec<Told>,
+}
+
+/// A signed bundle.
+struct Waiting {
+    bytes: Vec<u8>,
+    producer: Digest,
+    first_seq: u64,
+    /// The positions of the events without a certified outcome.
+    open: BTreeSet<u32>,
 }
 
 /// The state of one streaming gRPC call.
 #[derive(Default)]
 struct Call {
-    /// The session's number for each event, in the order of sending.
-    numbers: Vec<u64>,
-    /// The events still to be sent in this call.
-    next: VecDeque<u64>,
-    /// The applied events of each height that is not certified yet, with their outcomes.
-    applied: BTreeMap<u64, Vec<(u64, u32)>>,
+    /// The session's number for each bundle, in the order of sending.
+    numbers: Vec<usize>,
+    /// The bundles still to be sent in this call.
+    next: VecDeque<usize>,
+    /// The applied events of each height that is not certified yet: the bundle, the position and the outcome.
+    applied: BTreeMap<u64, Vec<(usize, u32, u32)>>,
 }
 
 impl Session {
@@ -254,6 +266,7 @@ impl Session {
             make: Box::new(finding),
             total: u64::MAX,
             generated: 0,
+            bundles: 0,
             waiting: BTreeMap::new(),
             told: Vec::new(),
         }
@@ -275,19 +288,23 @@ impl Session {
                 pause = Backoff::default();
                 progress = Instant::now();
             }
-            let count = self.waiting.len();
+            let count = self.open_events();
             let seconds = TIMEOUT.as_secs();
             ensure(progress.elapsed() < TIMEOUT, || {
                 format!("{count} events have no outcome after {seconds} s")
             })?;
             if !self.is_done(&end) {
                 self.count.broken.fetch_add(1, Ordering::Relaxed);
-                self.count.resent.fetch_add(self.waiting.len() as u64, Ordering::Relaxed);
+                self.count.resent.fetch_add(count as u64, Ordering::Relaxed);
                 self.nodes.rotate_left(1);
                 pause.wait().await;
             }
         }
         Ok(self)
+    }
+
+    fn open_events(&self) -> usize {
+        self.waiting.values().map(|bundle| bundle.open.len()).sum()
     }
 
     fn is_done(&self, end: &watch::Receiver<bool>) -> bool {
@@ -321,12 +338,13 @@ impl Session {
                     if !*end.borrow() {
                         self.generate(&mut call)?;
                     }
-                    let numbers: Vec<_> = call.next.drain(..call.next.len().min(EVENTS_PER_MESSAGE)).collect();
-                    let events: Vec<_> = numbers.iter().filter_map(|number| self.waiting.get(number).cloned()).collect();
-                    if !events.is_empty() && messages.try_send(pb::LoadRequest { events }).is_ok() {
+                    call.next.retain(|number| self.waiting.contains_key(number));
+                    let numbers: Vec<_> = call.next.drain(..call.next.len().min(PER_MESSAGE)).collect();
+                    let bundles: Vec<_> = numbers.iter().filter_map(|number| Some(self.waiting.get(number)?.bytes.clone())).collect();
+                    if !bundles.is_empty() && messages.try_send(pb::LoadRequest { bundles }).is_ok() {
                         call.numbers.extend(numbers);
                     } else {
-                        // The queue is full, so the events are put back in their original order.
+                        // The queue is full, so the bundles are put back in their original order.
                         numbers.into_iter().rev().for_each(|number| call.next.push_front(number));
                     }
                 }
@@ -336,19 +354,26 @@ impl Session {
     }
 
     fn generate(&mut self, call: &mut Call) -> Result<(), TestError> {
-        let free = self.pace.in_flight.saturating_sub(self.waiting.len());
+        let free = self.pace.in_flight.saturating_sub(self.open_events()).min(PER_MESSAGE);
         let due = u128::from(self.pace.rate) * self.pace.started.elapsed().as_millis() / 1000;
-        for _ in 0..free.min(EVENTS_PER_MESSAGE) {
-            if u128::from(self.generated) >= due || self.generated == self.total {
-                break;
-            }
-            let producers = self.producers.len() as u64;
-            let turn = self.generated.checked_rem(producers).and_then(|turn| usize::try_from(turn).ok());
+        let end = u64::try_from(due).unwrap_or(u64::MAX).min(self.total).min(self.generated + free as u64);
+        while self.generated < end {
+            let size = BUNDLE_SIZES.get(self.bundles % BUNDLE_SIZES.len()).map_or(1, |size| *size as u64);
+            let numbers = self.generated..end.min(self.generated + size);
+            let turn = self.bundles.checked_rem(self.producers.len());
             let Some(producer) = turn.and_then(|turn| self.producers.get_mut(turn)) else { break };
-            let event = producer.sign((self.make)(self.generated)).map_err(std::io::Error::other)?;
-            self.waiting.insert(self.generated, event);
-            call.next.push_back(self.generated);
-            self.generated += 1;
+            let bundle = Waiting {
+                producer: producer.keys.key_list().kid().0,
+                first_seq: producer.seq,
+                open: numbers.clone().zip(0..).map(|(_, position)| position).collect(),
+                bytes: producer
+                    .sign_bundle(numbers.clone().map(&self.make))
+                    .map_err(std::io::Error::other)?,
+            };
+            self.waiting.insert(self.bundles, bundle);
+            call.next.push_back(self.bundles);
+            self.bundles += 1;
+            self.generated = numbers.end;
         }
         Ok(())
     }
@@ -365,25 +390,25 @@ impl Session {
             call.next.extend(number);
         }
         for applied in &reply.applied {
-            let ended = applied.numbers.iter().zip(&applied.outcomes);
-            let ended =
-                ended.filter_map(|(number, outcome)| Some((*call.numbers.get(index(*number)?)?, *outcome)));
+            let ended = applied.numbers.iter().zip(&applied.positions).zip(&applied.outcomes);
+            let ended = ended.filter_map(|((number, position), outcome)| {
+                Some((*call.numbers.get(index(*number)?)?, *position, *outcome))
+            });
             call.applied.entry(applied.height).or_default().extend(ended);
         }
         let open = call.applied.split_off(&reply.certified.saturating_add(1));
         let certified = std::mem::replace(&mut call.applied, open);
         let before = self.told.len();
         for (height, events) in certified {
-            for (number, outcome) in events {
-                let Some(bytes) = self.waiting.remove(&number) else { continue };
-                let event = SignedEvent::decode(&bytes)
-                    .map_err(|refusal| std::io::Error::other(refusal.to_string()))?;
-                self.told.push(Told {
-                    producer: event.producer().0,
-                    seq: event.event().seq,
-                    height,
-                    outcome,
-                });
+            for (number, position, outcome) in events {
+                let Some(bundle) = self.waiting.get_mut(&number) else { continue };
+                if bundle.open.remove(&position) {
+                    let seq = bundle.first_seq + u64::from(position);
+                    self.told.push(Told { producer: bundle.producer, seq, height, outcome });
+                }
+                if bundle.open.is_empty() {
+                    self.waiting.remove(&number);
+                }
             }
         }
         let ended = self.told.len() - before;

@@ -17,6 +17,7 @@ use cybermesh_proto::consensus::{
     Item, ItemKind, Proposal, Qc, QuorumSignatures, Signed, Statement, Validator,
 };
 use cybermesh_proto::domain::Domain;
+use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
@@ -32,8 +33,8 @@ use crate::cluster::producer;
 use crate::load::finding;
 use crate::stolen_key::sign_by_quorum;
 
-/// One block has 10,000 findings, which nearly fill a batch.
-const FINDINGS_PER_BLOCK: u32 = 10_000;
+/// The findings of one block, which fill a batch.
+const FINDINGS_PER_BLOCK: u32 = 4096;
 /// The findings use stream 1, because the load of a scenario uses stream 0.
 const STREAM: u32 = 1;
 
@@ -58,10 +59,13 @@ impl<'a> Past<'a> {
     pub(crate) fn add_subjects(&mut self, producer: &mut Producer, count: u32) -> Result<(), TestError> {
         for first in (0..count).step_by(FINDINGS_PER_BLOCK as usize) {
             let mut items = Vec::new();
-            for number in first..count.min(first + FINDINGS_PER_BLOCK) {
-                let entity_value = std::net::Ipv4Addr::from(0x1000_0000 + number).to_string();
-                let event = producer.sign(Event { stream: STREAM, entity_value, ..finding(0) });
-                items.extend(ItemKind::Event.item(event.map_err(Error::other)?));
+            for numbers in
+                Vec::from_iter(first..count.min(first + FINDINGS_PER_BLOCK)).chunks(BUNDLE_EVENTS_MAX)
+            {
+                let addresses = numbers.iter().map(|number| std::net::Ipv4Addr::from(0x1000_0000 + number));
+                let events =
+                    addresses.map(|ip| Event { stream: STREAM, entity_value: ip.to_string(), ..finding(0) });
+                items.extend(ItemKind::Event.item(producer.sign_bundle(events).map_err(Error::other)?));
             }
             self.apply(items)?;
         }
@@ -95,7 +99,7 @@ impl<'a> Past<'a> {
         for file in administrators {
             let keys = producer(file)?.keys;
             let signed = keys.sign(&pae(Domain::GOVERNANCE, &transaction)).map_err(Error::other)?;
-            signatures.extend(signature_list(keys.bundle().kid(), signed));
+            signatures.extend(signature_list(keys.key_list().kid(), signed));
         }
         signatures.sort_by(|a, b| (&a.kid, a.alg).cmp(&(&b.kid, b.alg)));
         let item =
@@ -144,7 +148,7 @@ impl<'a> Past<'a> {
             epoch: Epoch::ZERO,
             batch_seq: BatchSeq::new(reg.next().get()),
             reg,
-            count: Count::new(items.len() as u64),
+            count: Batch::transaction_count(&items),
             bytes: Batch::item_bytes(&items),
             root: Batch::root(&items),
         };
@@ -152,7 +156,7 @@ impl<'a> Past<'a> {
         let Signed { statement: header, signature, .. } = self.sign(header, 0)?;
         let batch = Batch { header, signature, items: required(List::new(items))? };
         self.put(&[Payload::Batch(reg, reference.id, &encode_canonical(&batch))])?;
-        Ok((reference, DecodedBatch::new(batch).map_err(Error::other)?))
+        Ok((reference, DecodedBatch::new(&batch).map_err(Error::other)?))
     }
 
     /// Stores the newest block and its certificate, which a node needs to start.

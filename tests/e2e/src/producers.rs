@@ -1,12 +1,13 @@
 //! Producers that write to `ai.*` and track the expected outcome of each record.
 //!
-//! The last producer is faulty: some of its records are dated ahead, unsigned or wrongly signed.
+//! Each record is a bundle, and the sizes are mixed. The last producer is faulty: some of its records are unsigned or wrongly
+//! signed, and some have one event that is dated ahead.
 
 use std::collections::BTreeSet;
 
 use cybermesh::produce::Producer;
 use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::{Record, event_meta};
+use cybermesh_ingest::source::{Record, bundle_meta};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, ItemId};
@@ -20,7 +21,9 @@ use crate::{TestCluster, TestError, broker};
 /// The topic that producers write to.
 pub(crate) const TOPIC: &str = "ai.anomalies.v1";
 /// The faulty producer makes each kind of mistake once in this many records.
-const MISTAKE_PERIOD: u64 = 50;
+const MISTAKE_PERIOD: u64 = 16;
+/// The sizes of the bundles, in turn.
+const BUNDLE_SIZES: [u64; 7] = [1, 2, 8, 1, 5, 1, 3];
 /// A time offset of one hour, which makes the executor reject the event.
 const AHEAD_MS: u64 = 3_600_000;
 
@@ -28,8 +31,10 @@ const AHEAD_MS: u64 = 3_600_000;
 pub(crate) struct KafkaProducers {
     producers: Vec<Producer>,
     writer: Sender,
-    /// The number of records written.
+    /// The number of events written, valid or not.
     pub(crate) written: u64,
+    /// The number of their records.
+    pub(crate) records: u64,
     /// The total size of their values.
     pub(crate) bytes: u64,
     /// The number of records without a delivery report.
@@ -57,6 +62,7 @@ impl KafkaProducers {
             producers: cluster.producers()?,
             writer: Sender::new(connection).map_err(std::io::Error::other)?,
             written: 0,
+            records: 0,
             bytes: 0,
             unacknowledged: 0,
             events: BTreeSet::new(),
@@ -70,23 +76,30 @@ impl KafkaProducers {
     pub(crate) fn continue_after(&mut self, sent: &Sent) {
         self.foreign_records = true;
         for producer in &mut self.producers {
-            producer.seq = sent.get(&producer.keys.bundle().kid().0).map_or(1, |last| last + 1);
+            producer.seq = sent.get(&producer.keys.key_list().kid().0).map_or(1, |last| last + 1);
         }
     }
 
-    /// Writes `records` records, rotating through the producers.
-    pub(crate) fn write(&mut self, records: u64) -> Result<(), TestError> {
-        (0..records).try_for_each(|_| self.write_one())
+    /// Writes `events` events, rotating through the producers.
+    pub(crate) fn write(&mut self, events: u64) -> Result<(), TestError> {
+        let end = self.written + events;
+        while self.written < end {
+            let size = usize::try_from(self.records)
+                .ok()
+                .and_then(|turn| BUNDLE_SIZES.get(turn % BUNDLE_SIZES.len()));
+            self.write_bundle(size.map_or(1, |size| *size).min(end - self.written))?;
+        }
+        Ok(())
     }
 
-    /// Writes `records` records and waits until all outcomes are published.
+    /// Writes `events` events and waits until all outcomes are published.
     pub(crate) async fn write_and_wait(
         &mut self,
         cluster: &mut TestCluster,
         control: &mut ControlObserver,
-        records: u64,
+        events: u64,
     ) -> Result<(), TestError> {
-        self.write(records)?;
+        self.write(events)?;
         control.until(cluster, "every event has its record", |control| self.all_published(control)).await
     }
 
@@ -113,7 +126,7 @@ impl KafkaProducers {
     pub(crate) fn flood(&mut self, topic: &str, records: u64) -> Result<(), TestError> {
         let Some(mut producer) = self.producers.pop() else { return Ok(()) };
         self.foreign_records = true;
-        let key = producer.keys.bundle().kid().0.as_bytes().to_vec();
+        let key = producer.keys.key_list().kid().0.as_bytes().to_vec();
         for number in 0..records {
             let next = producer.seq;
             producer.seq = match number % 100 {
@@ -139,37 +152,38 @@ impl KafkaProducers {
         Ok(())
     }
 
-    fn write_one(&mut self) -> Result<(), TestError> {
-        let number = self.written;
-        self.written += 1;
+    fn write_bundle(&mut self, size: u64) -> Result<(), TestError> {
+        let mut events: Vec<_> = (self.written..self.written + size).map(finding).collect();
+        self.written += size;
+        let number = self.records;
+        self.records += 1;
         let count = self.producers.len() as u64;
         let turn = number.checked_rem(count).and_then(|turn| usize::try_from(turn).ok()).unwrap_or_default();
         let faulty = turn + 1 == self.producers.len();
-        let mut event = finding(number);
         let mistake = if faulty { number / count % MISTAKE_PERIOD } else { u64::MAX };
-        if mistake == 1 {
+        if let Some(event) = events.first_mut().filter(|_| mistake == 1) {
             event.created_at_ms += AHEAD_MS;
         }
         let Some(producer) = self.producers.get_mut(turn) else { return Ok(()) };
-        let key = producer.keys.bundle().kid().0.as_bytes().to_vec();
+        let key = producer.keys.key_list().kid().0.as_bytes().to_vec();
         let value = match mistake {
             2 => format!(r#"{{"class_uid":2004,"number":{number}}}"#).into_bytes(),
             3 => {
-                // A forged event uses no sequence number, so the next event reuses it.
-                let mut forged = producer.sign(event).map_err(std::io::Error::other)?;
-                producer.seq -= 1;
+                // A forged bundle uses no sequence numbers, so the next events reuse them.
+                let mut forged = producer.sign_bundle(events).map_err(std::io::Error::other)?;
+                producer.seq -= size;
                 forged.last_mut().into_iter().for_each(|byte| *byte ^= 1);
                 forged
             }
-            _ => producer.sign(event).map_err(std::io::Error::other)?,
+            _ => producer.sign_bundle(events).map_err(std::io::Error::other)?,
         };
         let record = Record { key: Some(key), value: Some(value), ..Record::default() };
         if mistake == 2 || mistake == 3 {
             self.invalid.extend(record.value.clone());
         } else {
-            let id = event_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id;
-            self.events.insert(id);
-            self.dated_ahead.extend((mistake == 1).then_some(id));
+            let bundle = bundle_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?;
+            self.events.extend(bundle.events.iter().map(|event| event.id));
+            self.dated_ahead.extend(bundle.events.first().filter(|_| mistake == 1).map(|event| event.id));
         }
         self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
         self.unacknowledged += 1;
@@ -205,7 +219,7 @@ impl KafkaProducers {
             self.producers.split_last().map_or(&[][..], |(_, sent_by_correct)| sent_by_correct);
         sent_by_correct
             .iter()
-            .map(|producer| (producer.keys.bundle().kid().0, producer.seq.saturating_sub(1)))
+            .map(|producer| (producer.keys.key_list().kid().0, producer.seq.saturating_sub(1)))
             .collect()
     }
 

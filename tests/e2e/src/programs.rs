@@ -34,6 +34,20 @@ pub(crate) fn command_in(tree: &Path, program: &str) -> Command {
     command
 }
 
+/// Builds an example of the Go kit into a folder, and returns the program's path.
+pub(crate) fn go_example(folder: &Path, name: &str) -> Result<PathBuf, TestError> {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/go");
+    let program = folder.join(name);
+    let mut build = Command::new("go");
+    build
+        .args(["build", "-C", source, "-buildvcs=false", "-o"])
+        .arg(&program)
+        .arg(format!("./examples/{name}"));
+    let status = build.status()?;
+    ensure(status.success(), || format!("`go build` ended with {status}"))?;
+    Ok(program)
+}
+
 /// A running program. Dropping the value ends the program.
 struct Process {
     child: Child,

@@ -11,17 +11,18 @@ mod tables;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use cybermesh_e2e::Plan;
 use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
+use cybermesh_e2e::scenarios::kit_kills::{self, Kit};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
-    alerts, bridge_setups, broker_outage, bus_cost, censoring_validator, clock_skew, commits_only,
+    alerts, bridge_setups, broker_outage, bus_cost, bus_rate, censoring_validator, clock_skew, commits_only,
     connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full, gateway_kills,
     go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, latency, leader_kills,
     long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas, removal,
     retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout, takeover, throttled,
     topic_changes, wrong_password,
 };
+use cybermesh_e2e::{Plan, TestError};
 use libtest_mimic::{Arguments, Trial};
 
 use crate::harness::Tag::{
@@ -180,6 +181,11 @@ fn bus() -> Vec<Trial> {
     ]
 }
 
+/// The program with which a measurement compares this one.
+fn base() -> Option<PathBuf> {
+    std::env::var_os("BASE").filter(|base| !base.is_empty()).map(PathBuf::from)
+}
+
 /// A scenario without a table prints its figures beside their limits.
 fn bridges() -> Vec<Trial> {
     vec![
@@ -203,8 +209,10 @@ fn bridges() -> Vec<Trial> {
         scenario(&[Kafka], "kafka-added", async |plan| bridge_setups::add_kafka(&plan).await),
         scenario(&[Kafka, Isolated], "bridge-apart", async |plan| bridge_setups::apart(&plan).await),
         scenario(&[Kafka, Release], "bus-cost", async |plan| {
-            let base = std::env::var_os("BASE").filter(|base| !base.is_empty()).map(PathBuf::from);
-            bus_cost::run(&plan, base.as_deref(), size("RUNS", 3), size("PHASE_SECONDS", 20)).await
+            bus_cost::run(&plan, base().as_deref(), size("RUNS", 3), size("PHASE_SECONDS", 20)).await
+        }),
+        scenario(&[Kafka, Release], "bus-rate", async |plan| {
+            bus_rate::run(&plan, base().as_deref(), size("RUNS", 3), size("EVENTS", 60_000)).await
         }),
     ]
 }
@@ -241,12 +249,18 @@ fn bus_attacks() -> Vec<Trial> {
     ]
 }
 
+async fn kills_of_kit(plan: &Plan, kit: Kit) -> Result<tables::Table, TestError> {
+    Ok(tables::producer_kills(&kit_kills::run(plan, kit, size("KILLS", 20), size("EVENTS", 3000)).await?))
+}
+
 fn bus_clients() -> Vec<Trial> {
     vec![
         scenario(&[Kafka], "gateway-kills", async |plan| {
-            let report = gateway_kills::run(&plan, size("KILLS", 4), size("EVENTS", 3000)).await?;
-            Ok(tables::gateway_kills(&report))
+            let report = gateway_kills::run(&plan, size("KILLS", 20), size("EVENTS", 3000)).await?;
+            Ok(tables::producer_kills(&report))
         }),
+        scenario(&[Kafka], "python-kills", async |plan| kills_of_kit(&plan, Kit::Python).await),
+        scenario(&[Kafka, Go], "go-kills", async |plan| kills_of_kit(&plan, Kit::Go).await),
         scenario(&[Kafka, Chromium], "stream-failover", async |plan| {
             let report = stream_failover::run(&plan, size("KILLS", 4), size("EVENTS", 3000)).await?;
             Ok(tables::stream_failover(&report))

@@ -71,11 +71,12 @@ pub(super) fn connection_flood(report: &connection_flood::Report) -> Table {
     ]
 }
 
-pub(super) fn gateway_kills(report: &gateway_kills::Report) -> Table {
+pub(super) fn producer_kills(report: &gateway_kills::Report) -> Table {
     vec![
         ("records", format!("{}; each signed and applied once", report.events)),
-        ("events of each stream", format!("{:?}, without a gap", report.streams)),
-        ("kills of the gateway", report.kills.to_string()),
+        ("events of each stream", format!("{:?}, without a gap", report.written.streams)),
+        ("bundles", format!("{}; {} events were sent again", report.written.bundles, report.written.copies)),
+        ("kills of the producer", report.kills.to_string()),
         ("time to the last record", format!("{} s", report.seconds)),
     ]
 }

@@ -99,7 +99,7 @@ fn row(name: &str, policies: &[Policy], fill: Fill, subjects: u64) {
 }
 
 fn best_us(chain: &TestChain, now_ms: u64, items: Vec<Item>) -> f64 {
-    let batches = [DecodedBatch::new(chain.batch(items)).unwrap()];
+    let batches = [DecodedBatch::new(&chain.batch(items)).unwrap()];
     let header = chain.header(now_ms);
     let execute =
         || simulate(&chain.store, &chain.chain, &AcceptAll, &chain.parent, &header, &batches).unwrap();

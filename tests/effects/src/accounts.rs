@@ -1,7 +1,7 @@
 //! Test accounts, whose keys are random bytes of the correct length.
 
 use cybermesh_executor::rows::ProducerId;
-use cybermesh_fixtures::fake::bundle;
+use cybermesh_fixtures::fake::key_list;
 use cybermesh_proto::Kid;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
@@ -40,11 +40,11 @@ impl Account {
         Self {
             key: RegisteredKey {
                 role,
-                bundle: bundle(name),
+                key_list: key_list(name),
                 tenant: Text::new(tenant).unwrap(),
                 subject: Text::new(name).unwrap(),
                 types: List::new(types).unwrap(),
-                demand: Demand::WholeBundle,
+                demand: Demand::AllKeys,
                 standing_bp: 10_000,
                 reach: Reach::default(),
             },
@@ -82,7 +82,7 @@ impl Account {
     /// Returns the key id.
     #[must_use]
     pub fn kid(&self) -> Kid {
-        self.key.bundle.kid()
+        self.key.key_list.kid()
     }
 
     /// Returns the key id with its tenant.

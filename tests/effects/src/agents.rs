@@ -1,6 +1,6 @@
 //! Builders for the events of tickets and agents whose keys are derived from names, with dummy signatures.
 
-use cybermesh_fixtures::fake::{ZeroSigner, bundle};
+use cybermesh_fixtures::fake::{ZeroSigner, key_list};
 use cybermesh_fixtures::{agents, events};
 use cybermesh_proto::Kid;
 use cybermesh_proto::consensus::{Item, ItemKind};
@@ -12,13 +12,13 @@ use crate::chain::TestChain;
 /// Returns the id of the key with this name.
 #[must_use]
 pub fn kid(name: &str) -> Kid {
-    bundle(name).kid()
+    key_list(name).kid()
 }
 
 /// Signs an event with the key of this name.
 #[must_use]
 pub fn signed_by(name: &str, event: &Event) -> Item {
-    ItemKind::Event.item(events::signed(event, &ZeroSigner(bundle(name)))).unwrap()
+    ItemKind::Event.item(events::signed(event, &ZeroSigner(key_list(name)))).unwrap()
 }
 
 impl TestChain {
@@ -26,7 +26,7 @@ impl TestChain {
     #[must_use]
     pub fn enrolment(&self, ticket: &str, key: &str, path: &str, now_ms: u64) -> Event {
         let attributes = [("mesh_ip", "100.64.0.7")];
-        agents::enrolment(&self.trusted, kid(ticket), &ZeroSigner(bundle(key)), path, &attributes, now_ms)
+        agents::enrolment(&self.trusted, kid(ticket), &ZeroSigner(key_list(key)), path, &attributes, now_ms)
     }
 
     /// Returns the unsigned acknowledgement of `key`.

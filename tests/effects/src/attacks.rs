@@ -94,3 +94,41 @@ pub fn answer(rng: &mut Rng, fixture: &TestChain, mut event: Event) -> Option<Ev
     event.entity_value = rule.subject.value.as_str().into();
     Some(with_rule_request(event, if is_approval { "Rule.Approve.v1" } else { "Rule.Lift.v1" }, &request))
 }
+
+/// Valid, unusual, invalid and protected subjects.
+pub(crate) const SUBJECTS: [(&str, &str); 34] = [
+    ("ip", "198.51.100.1"),
+    ("ip", "::ffff:198.51.100.1"),
+    ("cidr", "198.51.100.1/32"),
+    ("host", "198.51.100.1"),
+    ("ip", "2001:DB8::1"),
+    ("ip", "2001:db8:0:0:0:0:0:1"),
+    ("ip", "010.0.0.1"),
+    ("ip", "fe80::1%eth0"),
+    ("ip", "1.2.3"),
+    ("ip", "127.0.0.1"),
+    ("ip", "192.0.2.9"),
+    ("ip", "64:ff9b::192.0.2.9"),
+    ("cidr", "198.51.100.77/24"),
+    ("cidr", "8.0.0.0/6"),
+    ("cidr", "::ffff:198.51.100.0/120"),
+    ("cidr", "2001:db8::/32"),
+    ("cidr", "2001::/31"),
+    ("cidr", "10.0.0.0/08"),
+    ("host", "Evil.Example."),
+    ("host", "evil.example"),
+    ("host", "a..b"),
+    ("host", "1.2.3.999"),
+    ("host", "x.0xff"),
+    ("user", "mallory"),
+    ("user", " mallory"),
+    ("service", "billing"),
+    ("process", "/bin/sh"),
+    ("file", "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855"),
+    ("file", "abc"),
+    ("device", "cam-7"),
+    ("validator", "node-2"),
+    ("mailbox", "x@y"),
+    ("user", "root"),
+    ("ip", "::1"),
+];

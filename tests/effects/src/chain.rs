@@ -1,6 +1,6 @@
 //! An in-memory chain that applies each block immediately.
 
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::applied::{Applied, OutboundBody, OutboundRow};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
@@ -8,20 +8,23 @@ use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::policy::PolicyId;
 use cybermesh_executor::rows::{Policies, Row, Space, keys, read};
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_fixtures::fake::{AcceptAll, bundle, validators};
+use cybermesh_fixtures::fake::{AcceptAll, key_list, validators};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Header, IndexSet, Item};
 use cybermesh_proto::genesis::{
     AdministratorSet, Genesis, Limits, Protected, TopicPartitions, TrustedGenesis,
 };
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::merkle::empty_root;
+use cybermesh_proto::message::outbox_leaf_hash;
+use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::wire::{Fixed, List, Text};
 use cybermesh_proto::{
     BatchSeq, Code, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View,
 };
+use prost::Message as _;
 
 use crate::accounts::Account;
-use crate::items::NETWORK;
+use crate::items::{NETWORK, transactions};
 
 /// The genesis time of all test chains, in ms (in the year 2026).
 pub const BEGIN_MS: u64 = 1_790_000_000_000;
@@ -146,6 +149,20 @@ pub fn codes(applied: &Applied) -> Vec<Code> {
     applied.items.iter().map(|item| Code::from_number(item.outcome).unwrap()).collect()
 }
 
+/// Returns the leaf of an outbound row, as a node rebuilds it from the block's items, and checks its hash.
+#[must_use]
+pub fn outbound_leaf(items: &[Item], applied: &Applied, row: &OutboundRow, now_ms: u64) -> Leaf {
+    let leaf = match &row.body {
+        OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).unwrap(),
+        OutboundBody::Item { index, .. } => {
+            let event = transactions(items)[*index as usize].event().unwrap();
+            row.leaf(&event, applied.items[*index as usize].outcome, now_ms).unwrap()
+        }
+    };
+    assert_eq!(outbox_leaf_hash(&leaf), Ok(row.leaf_hash));
+    leaf
+}
+
 impl TestChain {
     /// The batch of these items in the next block.
     #[must_use]
@@ -155,7 +172,7 @@ impl TestChain {
 }
 
 fn decoded(fixture: &TestChain, items: Vec<Item>) -> DecodedBatch {
-    DecodedBatch::new(batch(fixture, items)).unwrap()
+    DecodedBatch::new(&batch(fixture, items)).unwrap()
 }
 
 fn batch(fixture: &TestChain, items: Vec<Item>) -> Batch {
@@ -165,7 +182,7 @@ fn batch(fixture: &TestChain, items: Vec<Item>) -> Batch {
         epoch: fixture.epoch,
         batch_seq: BatchSeq::ZERO,
         reg: fixture.parent.height,
-        count: Count::new(items.len() as u64),
+        count: Batch::transaction_count(&items),
         bytes: Batch::item_bytes(&items),
         root: Batch::root(&items),
     };
@@ -176,10 +193,10 @@ fn batch(fixture: &TestChain, items: Vec<Item>) -> Batch {
 /// The genesis of a setup: Ed25519 validators, three administrators of whom two must agree.
 #[must_use]
 pub fn genesis(setup: &Setup) -> Genesis {
-    let mut keys: Vec<_> = ["admin-1", "admin-2", "admin-3"].map(bundle).to_vec();
-    keys.sort_by_key(|bundle| bundle.kid());
+    let mut keys: Vec<_> = ["admin-1", "admin-2", "admin-3"].map(key_list).to_vec();
+    keys.sort_by_key(|key_list| key_list.kid());
     let mut registry: Vec<_> = setup.accounts.iter().map(|account| account.key.clone()).collect();
-    registry.sort_by_key(|key| key.bundle.kid());
+    registry.sort_by_key(|key| key.key_list.kid());
     let protect = |(kind, value): &(&str, &str)| Protected {
         kind: Text::new(kind).unwrap(),
         value: Text::new(value).unwrap(),
@@ -206,7 +223,7 @@ pub fn genesis(setup: &Setup) -> Genesis {
         principals: List::default(),
         protected: List::new(protected).unwrap(),
         // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 14,
+        protocol_version: 15,
         continues: None,
     }
 }

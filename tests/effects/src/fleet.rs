@@ -3,7 +3,7 @@
 
 use cybermesh_executor::rows::{AgentRow, keys};
 use cybermesh_fixtures::agents::{enforcement, issue_ticket, remove_agent, withdraw_ticket};
-use cybermesh_fixtures::fake::bundle;
+use cybermesh_fixtures::fake::key_list;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Item;
@@ -70,7 +70,7 @@ impl Fleet {
         let key = format!("ticket-{}", self.tickets.len() - usize::from(is_reused));
         let scope = *rng.pick(&SCOPES);
         let expires_ms = now_ms + *rng.pick(&[60_000, 1 << 34, 1 << 34, 1 << 34]);
-        let action = issue_ticket(&bundle(&key), scope, *rng.pick(&[1, 3, 50]), expires_ms, rng.once_in(2));
+        let action = issue_ticket(&key_list(&key), scope, *rng.pick(&[1, 3, 50]), expires_ms, rng.once_in(2));
         if !is_reused {
             self.tickets.push(Named { key, scope: scope.into() });
         }

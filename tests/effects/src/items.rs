@@ -1,15 +1,16 @@
 //! Builders for events and governance transactions, with dummy signatures of the correct length.
 
-use cybermesh_fixtures::fake::bundle;
+use cybermesh_fixtures::events::nonce_of;
+use cybermesh_fixtures::fake::key_list;
 use cybermesh_proto::consensus::{Item, ItemKind};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::{BundleDraft, event_id};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1 as pb;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, signature_list};
-use cybermesh_proto::{ChainId, ItemId};
+use cybermesh_proto::{ChainId, ItemId, Kid};
 use prost::Message as _;
 
 use crate::accounts::Account;
@@ -80,22 +81,43 @@ pub fn signed_with(account: &Account, event: &pb::Event, algorithms: &[Algorithm
 /// Attaches a signature for each algorithm that repeats `byte`.
 #[must_use]
 pub fn signed_with_byte(account: &Account, event: &pb::Event, algorithms: &[Algorithm], byte: u8) -> Item {
-    let halves = algorithms.iter().map(|one| (*one, vec![byte; one.signature_bytes()])).collect();
-    let bytes = SignedEvent::assemble(event.encode_to_vec(), signature_list(account.kid(), halves));
-    ItemKind::Event.item(bytes).unwrap()
+    bundle_with(account.kid(), std::slice::from_ref(event), algorithms, byte)
 }
 
-/// Signs an event with every key of its producer.
+/// Bundles events under a signature for each algorithm that repeats `byte`.
+#[must_use]
+pub fn bundle_with(kid: Kid, events: &[pb::Event], algorithms: &[Algorithm], byte: u8) -> Item {
+    let halves = algorithms.iter().map(|one| (*one, vec![byte; one.signature_bytes()])).collect();
+    let draft = BundleDraft::new(events.iter().map(|event| (event.encode_to_vec(), nonce_of(event))));
+    ItemKind::Event.item(draft.assemble(signature_list(kid, halves))).unwrap()
+}
+
+/// Signs a bundle with every key of its producer.
+#[must_use]
+pub fn bundle(account: &Account, events: &[pb::Event]) -> Item {
+    let algorithms: Vec<_> = account.key.key_list.keys().iter().map(|key| key.algorithm).collect();
+    bundle_with(account.kid(), events, &algorithms, 0)
+}
+
+/// Signs a bundle of one with every key of its producer.
 #[must_use]
 pub fn signed(account: &Account, event: &pb::Event) -> Item {
-    let algorithms: Vec<_> = account.key.bundle.keys().iter().map(|key| key.algorithm).collect();
-    signed_with(account, event, &algorithms)
+    bundle(account, std::slice::from_ref(event))
+}
+
+/// Returns the transactions of a batch's items, as their leaves contain them.
+#[must_use]
+pub fn transactions(items: &[Item]) -> Vec<Item> {
+    items
+        .iter()
+        .flat_map(|item| (0..item.transaction_count()).map(|nth| item.transaction(nth).unwrap()))
+        .collect()
 }
 
 /// The identity of an event.
 #[must_use]
 pub fn id(event: &pb::Event) -> ItemId {
-    ItemId(cybermesh_proto::hash::tagged(cybermesh_proto::domain::Domain::EVENT_ID, &event.encode_to_vec()))
+    event_id(&event.encode_to_vec())
 }
 
 /// A governance transaction by these administrators.
@@ -111,10 +133,10 @@ pub fn governance(chain: ChainId, until: u64, nonce: u64, action: Action, signer
         action: Some(action),
     };
     let halves = |name: &&str| {
-        let bundle = bundle(name);
+        let key_list = key_list(name);
         let halves =
-            bundle.keys().iter().map(|key| (key.algorithm, vec![0; key.algorithm.signature_bytes()]));
-        signature_list(bundle.kid(), halves.collect())
+            key_list.keys().iter().map(|key| (key.algorithm, vec![0; key.algorithm.signature_bytes()]));
+        signature_list(key_list.kid(), halves.collect())
     };
     let mut signatures: Vec<_> = signers.iter().flat_map(halves).collect();
     signatures.sort_by(|a, b| (&a.kid, a.alg).cmp(&(&b.kid, b.alg)));

@@ -13,6 +13,7 @@
 pub mod accounts;
 pub mod agents;
 pub mod attacks;
+mod bundling;
 pub mod clock;
 pub mod fleet;
 pub mod golden;
@@ -29,4 +30,4 @@ pub mod trace;
 pub mod chain;
 
 pub use accounts::Account;
-pub use chain::{BEGIN_MS, Setup, TestChain, codes, genesis};
+pub use chain::{BEGIN_MS, Setup, TestChain, codes, genesis, outbound_leaf};

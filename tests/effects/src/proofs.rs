@@ -14,6 +14,7 @@ use prost::Message as _;
 
 use crate::accounts::Account;
 use crate::chain::TestChain;
+use crate::items::transactions;
 
 /// A test chain with its history.
 pub struct History {
@@ -55,7 +56,7 @@ impl History {
                 outcome: decided.outcome,
                 item,
             };
-        self.blocks.push((0..).zip(items.into_iter().zip(&applied.items)).map(leaf).collect());
+        self.blocks.push((0..).zip(transactions(&items).into_iter().zip(&applied.items)).map(leaf).collect());
         self.history.append(applied.decision.hash().0.as_bytes());
         self.decisions.push(applied.decision.clone());
         for leaf in &applied.audit_leaves {
@@ -112,7 +113,7 @@ impl History {
 /// Attaches all-zero signatures to a redrive.
 #[must_use]
 pub fn signed(operator: &Account, redrive: &pb::Redrive) -> Item {
-    let keys = operator.key.bundle.keys().iter();
+    let keys = operator.key.key_list.keys().iter();
     let halves = keys.map(|key| (key.algorithm, vec![0; key.algorithm.signature_bytes()])).collect();
     let signatures = signature_list(operator.kid(), halves);
     let signed = pb::SignedRedrive { redrive: redrive.encode_to_vec(), signatures };

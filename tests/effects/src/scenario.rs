@@ -1,4 +1,4 @@
-//! A seeded random scenario with valid and hostile events, replays, gaps, verdicts, rules, attacks, agents,
+//! A seeded random scenario with valid and hostile events, bundles, replays, gaps, verdicts, rules, attacks, agents,
 //! policies and governance changes.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,6 @@ use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, keys};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::access::{FirstPrincipal, Grant, Permission};
 use cybermesh_proto::consensus::Item;
-use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::{Genesis, Role};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1 as control;
@@ -19,7 +18,8 @@ use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 
 use crate::accounts::Account;
-use crate::attacks::{Attack, answer, attacker, has_proposed};
+use crate::attacks::{Attack, SUBJECTS, answer, attacker, has_proposed};
+use crate::bundling;
 use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
 use crate::fleet::{Fleet, Step};
 use crate::items::{event, governance, signed_with_byte, with_payload, with_rule_request, with_verdict};
@@ -31,6 +31,10 @@ use crate::system_items::{
 /// A generator of random blocks.
 pub struct Scenario {
     rng: Rng,
+    /// The account of the previous event, which often sends the next one too.
+    sender: Option<Account>,
+    /// The last events of the previous block, which a crashed producer sends again.
+    unconfirmed: Vec<Item>,
     accounts: Vec<Account>,
     next: BTreeMap<(Kid, u32), u64>,
     past_events: Vec<(ItemId, String, String)>,
@@ -43,43 +47,6 @@ pub struct Scenario {
     /// The time of the next block, in ms.
     pub now_ms: u64,
 }
-
-const SUBJECTS: [(&str, &str); 34] = [
-    ("ip", "198.51.100.1"),
-    ("ip", "::ffff:198.51.100.1"),
-    ("cidr", "198.51.100.1/32"),
-    ("host", "198.51.100.1"),
-    ("ip", "2001:DB8::1"),
-    ("ip", "2001:db8:0:0:0:0:0:1"),
-    ("ip", "010.0.0.1"),
-    ("ip", "fe80::1%eth0"),
-    ("ip", "1.2.3"),
-    ("ip", "127.0.0.1"),
-    ("ip", "192.0.2.9"),
-    ("ip", "64:ff9b::192.0.2.9"),
-    ("cidr", "198.51.100.77/24"),
-    ("cidr", "8.0.0.0/6"),
-    ("cidr", "::ffff:198.51.100.0/120"),
-    ("cidr", "2001:db8::/32"),
-    ("cidr", "2001::/31"),
-    ("cidr", "10.0.0.0/08"),
-    ("host", "Evil.Example."),
-    ("host", "evil.example"),
-    ("host", "a..b"),
-    ("host", "1.2.3.999"),
-    ("host", "x.0xff"),
-    ("user", "mallory"),
-    ("user", " mallory"),
-    ("service", "billing"),
-    ("process", "/bin/sh"),
-    ("file", "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855"),
-    ("file", "abc"),
-    ("device", "cam-7"),
-    ("validator", "node-2"),
-    ("mailbox", "x@y"),
-    ("user", "root"),
-    ("ip", "::1"),
-];
 
 /// The first accounts are detectors.
 const DETECTORS: usize = 14;
@@ -148,6 +115,8 @@ impl Scenario {
             attack: Attack::new(&mut rng, DETECTORS, accounts[INSIDER].kid()),
             authors: Authors::default(),
             rng,
+            sender: None,
+            unconfirmed: Vec::new(),
             accounts,
             next: BTreeMap::new(),
             past_events: Vec::new(),
@@ -159,14 +128,29 @@ impl Scenario {
         (scenario, fixture)
     }
 
-    /// The items of the next block.
+    /// The items of the next block, with bundles of random sizes.
     pub fn block(&mut self, fixture: &TestChain, most: u64) -> Vec<Item> {
+        let items = self.unbundled_block(fixture, most);
+        self.bundle(&items)
+    }
+
+    /// Bundles the events of [`Self::unbundled_block`] at random.
+    pub fn bundle(&mut self, items: &[Item]) -> Vec<Item> {
+        bundling::merge(&mut self.rng, items)
+    }
+
+    /// The items of the next block, each event in a bundle of its own.
+    pub fn unbundled_block(&mut self, fixture: &TestChain, most: u64) -> Vec<Item> {
         let step = [10, 1000, 60_000, 700_000, 7_200_000, 200_000_000];
         let indices = [0, 0, 0, 1, 1, 1, 2, 3, 3, 4, 5];
         let index: usize = *self.rng.pick(&indices);
         self.now_ms += 1 + self.rng.below(step[index]);
         let count = self.rng.below(most) + 1;
-        (0..count).map(|_| self.item(fixture)).collect()
+        let mut items = if self.rng.once_in(4) { std::mem::take(&mut self.unconfirmed) } else { Vec::new() };
+        items.extend((0..count).map(|_| self.item(fixture)));
+        let last = &items[items.len().saturating_sub(4)..];
+        self.unconfirmed = last.iter().filter(|item| item.bundle().is_some()).cloned().collect();
+        items
     }
 
     fn item(&mut self, fixture: &TestChain) -> Item {
@@ -194,7 +178,11 @@ impl Scenario {
             return self.attack_finding();
         }
         let among = if self.rng.once_in(2) { STAFF } else { 0..self.accounts.len() };
-        let account = self.rng.pick(&self.accounts[among]).clone();
+        let account = match self.sender.take() {
+            Some(sender) if self.rng.once_in(3) => sender,
+            _ => self.rng.pick(&self.accounts[among]).clone(),
+        };
+        self.sender = Some(account.clone());
         let (mut kind, mut value) = *self.rng.pick(&SUBJECTS);
         if self.rng.once_in(5) {
             (kind, value) = attacker(&mut self.rng);
@@ -237,7 +225,7 @@ impl Scenario {
         if self.rng.once_in(4) {
             self.replay.push(item.clone());
         }
-        SignedEvent::decode(item.bytes()).unwrap();
+        assert!(item.bundle().is_some());
         item
     }
 
@@ -456,7 +444,7 @@ impl Scenario {
         let standing_bp = self.rng.below(10_001) as u32;
         let key = control::RegisterKey {
             role: control::Role::Producer.into(),
-            bundle: encode_canonical(&account.key.bundle),
+            key_list: encode_canonical(&account.key.key_list),
             tenant: account.tenant().into(),
             subject: "new".into(),
             types: vec!["*".into()],

@@ -16,7 +16,7 @@ use cybermesh_proto::consensus::{
 };
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
-use cybermesh_proto::keys::{KeyBundle, SignatureCheck, ValidatorSignature};
+use cybermesh_proto::keys::{KeyList, SignatureCheck, ValidatorSignature};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{Text, encode_canonical};
@@ -65,7 +65,7 @@ pub fn register_in(account: &Account, groups: &[&str]) -> Action {
     let key = &account.key;
     Action::RegisterKey(control::RegisterKey {
         role: i32::from(u8::from(key.role)),
-        bundle: encode_canonical(&key.bundle),
+        key_list: encode_canonical(&key.key_list),
         tenant: key.tenant.as_str().into(),
         subject: key.subject.as_str().into(),
         types: key.types.iter().map(|one| one.as_str().to_owned()).collect(),
@@ -107,8 +107,8 @@ pub fn set_policy(policy: &Policy, revision: u64, mode: Mode) -> Action {
 
 /// Replaces a key.
 #[must_use]
-pub fn renew(old: Kid, new: &KeyBundle, overlap_heights: u64) -> Action {
-    Action::RenewKey(control::RenewKey { kid: bytes(old), bundle: encode_canonical(new), overlap_heights })
+pub fn renew(old: Kid, new: &KeyList, overlap_heights: u64) -> Action {
+    Action::RenewKey(control::RenewKey { kid: bytes(old), key_list: encode_canonical(new), overlap_heights })
 }
 
 /// Ends a key.
@@ -119,11 +119,11 @@ pub fn revoke(kid: Kid) -> Action {
 
 /// Replaces the administrators.
 #[must_use]
-pub fn administrators(threshold: u32, bundles: &[KeyBundle]) -> Action {
-    let mut bundles = bundles.to_vec();
-    bundles.sort_by_key(KeyBundle::kid);
-    let bundles = bundles.iter().map(encode_canonical).collect();
-    Action::ChangeAdministrators(control::ChangeAdministrators { threshold, bundles })
+pub fn administrators(threshold: u32, key_lists: &[KeyList]) -> Action {
+    let mut key_lists = key_lists.to_vec();
+    key_lists.sort_by_key(KeyList::kid);
+    let key_lists = key_lists.iter().map(encode_canonical).collect();
+    Action::ChangeAdministrators(control::ChangeAdministrators { threshold, key_lists })
 }
 
 /// Changes the validators.

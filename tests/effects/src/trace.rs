@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_executor::applied::{Applied, OutboundBody};
-use cybermesh_executor::chain::Topic;
 use cybermesh_executor::genesis::first_rows;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{
@@ -18,14 +17,13 @@ use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::RegisteredKey;
-use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::control::v1::{DeadLetter, Leaf, SetPrincipal, SetRole};
+use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRole};
 use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Digest, Kid};
-use prost::Message as _;
 use serde_json::{Value, json};
 
 use crate::TestChain;
@@ -87,16 +85,16 @@ fn hashes(hashes: &[Digest]) -> Vec<String> {
     hashes.iter().map(Digest::to_string).collect()
 }
 
-fn algorithms(bundle: &KeyBundle) -> Vec<u8> {
-    bundle.keys().iter().map(|one| u8::from(one.algorithm)).collect()
+fn algorithms(key_list: &KeyList) -> Vec<u8> {
+    key_list.keys().iter().map(|one| u8::from(one.algorithm)).collect()
 }
 
 fn key(key: &RegisteredKey) -> Value {
     json!({
-        "kid": hex::encode(key.bundle.kid().0.as_bytes()),
+        "kid": hex::encode(key.key_list.kid().0.as_bytes()),
         "tenant": key.tenant.as_str(),
         "types": key.types.iter().map(|one| one.as_str()).collect::<Vec<_>>(),
-        "algorithms": algorithms(&key.bundle),
+        "algorithms": algorithms(&key.key_list),
         "demand": if key.demand == Demand::Ed25519 { "ed25519" } else { "whole" },
         "standing_bp": key.standing_bp,
         "denies_alone": key.reach.denies_alone,
@@ -110,8 +108,8 @@ fn key(key: &RegisteredKey) -> Value {
 #[must_use]
 pub fn block(fixture: &TestChain, scenario: &Scenario, items: &[Item], applied: &Applied) -> Value {
     let now_ms = scenario.now_ms;
-    let items = items.iter().zip(codes(applied)).map(|(item, code)| {
-        let mut line = self::item(item, &scenario.authors);
+    let items = items.iter().flat_map(|item| transactions(item, &scenario.authors));
+    let items = items.zip(codes(applied)).map(|(mut line, code)| {
         line["outcome"] = code.name().into();
         line
     });
@@ -124,19 +122,21 @@ pub fn block(fixture: &TestChain, scenario: &Scenario, items: &[Item], applied: 
     }})
 }
 
-fn item(item: &Item, authors: &Authors) -> Value {
+/// Returns one entry for each transaction. The reference knows no bundles, and judges each event alone.
+fn transactions(item: &Item, authors: &Authors) -> Vec<Value> {
     match item {
-        Item::Event(bytes) => event(&SignedEvent::decode(bytes.as_slice()).unwrap(), bytes.as_slice().len()),
+        Item::Event(bytes) => bytes.bundle().unwrap().events().iter().map(event).collect(),
         Item::Governance(bytes) => {
             let signed = SignedGovernance::decode(bytes.as_slice()).unwrap();
             let action = action(signed.transaction().action.as_ref().unwrap(), authors);
-            json!({"governance": action, "signed": hex::encode(bytes.as_slice())})
+            vec![json!({"governance": action, "signed": hex::encode(bytes.as_slice())})]
         }
         other => panic!("a trace cannot contain a {} item", other.kind().name()),
     }
 }
 
-fn event(signed: &SignedEvent, size: usize) -> Value {
+fn event(signed: &SignedEvent) -> Value {
+    let seal = if signed.index() == 0 { signed.seal().hash().to_string() } else { String::new() };
     let event = signed.event();
     let labels: BTreeMap<_, _> = event.labels.iter().map(|label| (&label.name, &label.value)).collect();
     json!({
@@ -155,9 +155,10 @@ fn event(signed: &SignedEvent, size: usize) -> Value {
         "content_type": event.content_type,
         "encrypted": event.encryption.is_some(),
         "payload": hex::encode(&event.payload),
-        "algorithms": signed.algorithms().map(u8::from).collect::<Vec<_>>(),
-        "signed": hex::encode(signed.signature()),
-        "size": size, "title": event.title, "labels": labels, "device_id": event.device_id, "layer": event.layer,
+        "algorithms": signed.seal().algorithms().map(u8::from).collect::<Vec<_>>(),
+        "signed": format!("{seal}{}", hex::encode(signed.nonce())),
+        "size": signed.charged_bytes(), "signed_size": signed.encode().len(),
+        "title": event.title, "labels": labels, "device_id": event.device_id, "layer": event.layer,
         "schema_version": event.schema_version, "clearance": event.clearance, "tlp": event.tlp,
     })
 }
@@ -172,10 +173,10 @@ fn action(action: &Action, authors: &Authors) -> Value {
             "groups": key.groups,
         }),
         Action::RegisterKey(key) => {
-            let bundle: KeyBundle = decode_canonical(&key.bundle).unwrap();
+            let key_list: KeyList = decode_canonical(&key.key_list).unwrap();
             json!({
-                "action": "register_key", "kid": hex::encode(bundle.kid().0.as_bytes()), "tenant": key.tenant,
-                "types": key.types, "algorithms": algorithms(&bundle), "demand": word(key.ed25519_only),
+                "action": "register_key", "kid": hex::encode(key_list.kid().0.as_bytes()), "tenant": key.tenant,
+                "types": key.types, "algorithms": algorithms(&key_list), "demand": word(key.ed25519_only),
                 "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
                 "owner": key.subject, "groups": key.groups,
             })
@@ -191,10 +192,10 @@ fn action(action: &Action, authors: &Authors) -> Value {
         }),
         Action::RevokePrincipal(principal) => json!({"action": "revoke_principal", "name": principal.name}),
         Action::IssueTicket(ticket) => {
-            let bundle: KeyBundle = decode_canonical(&ticket.bundle).unwrap();
+            let key_list: KeyList = decode_canonical(&ticket.key_list).unwrap();
             json!({
-                "action": "issue_ticket", "kid": bundle.kid().to_string(), "bundle": hex::encode(&ticket.bundle),
-                "algorithms": algorithms(&bundle), "scope": ticket.scope, "count": ticket.count,
+                "action": "issue_ticket", "kid": key_list.kid().to_string(), "key_list": hex::encode(&ticket.key_list),
+                "algorithms": algorithms(&key_list), "scope": ticket.scope, "count": ticket.count,
                 "expires_at_ms": ticket.expires_at_ms, "peers": ticket.peers,
             })
         }
@@ -365,16 +366,13 @@ fn rule_change(leaf: &AuditLeaf) -> Option<(&str, &str, &str, &str, &str, u8)> {
     Some((rule.kind.as_str(), rule.value.as_str(), origin, rule.scope.as_str(), action, rule.change))
 }
 
-/// Returns the messages of the dead letters of denied events. Only those dead letters are inline.
-fn denials(applied: &Applied) -> Vec<String> {
-    let mut messages = Vec::new();
-    for row in applied.outbound.iter().filter(|row| row.topic == Topic::Dlq as u16) {
-        if let OutboundBody::Inline(leaf) = &row.body {
-            let value = Leaf::decode(leaf.as_slice()).unwrap().value;
-            messages.push(DeadLetter::decode(value.as_slice()).unwrap().message);
-        }
-    }
-    messages
+/// Returns the messages of the dead letters of denied events.
+fn denials(applied: &Applied) -> Vec<&str> {
+    let messages = applied.outbound.iter().filter_map(|row| match &row.body {
+        OutboundBody::Item { message, .. } if !message.is_empty() => Some(message.as_str()),
+        _ => None,
+    });
+    messages.collect()
 }
 
 fn left_out(leaf: &AuditLeaf) -> Option<Value> {

@@ -55,7 +55,7 @@ impl TreeView for Counted<'_> {
 /// Executes a block. Returns the result, the count of searches and the keys of the requested rows.
 fn count(fixture: &TestChain, now_ms: u64, items: Vec<Item>) -> (Applied, usize, Vec<Vec<u8>>) {
     let counted = Counted { store: &fixture.store, searches: Cell::new(0), asked: RefCell::default() };
-    let batch = DecodedBatch::new(fixture.batch(items)).unwrap();
+    let batch = DecodedBatch::new(&fixture.batch(items)).unwrap();
     let header = fixture.header(now_ms);
     let applied = apply(&counted, &fixture.chain, &AcceptAll, &fixture.parent, &header, &[batch]).unwrap();
     (applied, counted.searches.get(), counted.asked.into_inner())

@@ -3,17 +3,14 @@
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::scenario::Scenario;
-use cybermesh_effects::{Account, Setup, TestChain, codes};
+use cybermesh_effects::{Account, Setup, TestChain, codes, outbound_leaf};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply, simulate};
-use cybermesh_executor::outbound::leaf_of_item;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::{Code, ValidatorIndex};
 use proptest::prelude::*;
-use prost::Message as _;
 
 /// Returns a new chain and the blocks of a seeded scenario.
 fn generate(seed: u64, blocks: usize) -> (TestChain, Vec<(u64, Vec<Item>)>) {
@@ -82,18 +79,8 @@ proptest! {
 }
 
 fn check_outbound(fixture: &TestChain, now: u64, items: &[Item], applied: &Applied) {
-    use cybermesh_executor::applied::OutboundBody;
     for row in &applied.outbound {
-        let leaf = match &row.body {
-            OutboundBody::Inline(leaf) => leaf.clone(),
-            OutboundBody::Item { index } => {
-                let (item, decided) = (&items[*index as usize], &applied.items[*index as usize]);
-                let (key, value) = leaf_of_item(row.topic, item, decided.outcome, now).unwrap();
-                let topic = cybermesh_executor::outbound::name(row.topic).into();
-                Leaf { topic, partition: row.partition, seq: row.seq, key, value }.encode_to_vec()
-            }
-        };
-        assert_eq!(cybermesh_proto::merkle::leaf_hash(&leaf), row.leaf_hash);
+        assert_eq!(outbound_leaf(items, applied, row, now).seq, row.seq);
     }
     let heads =
         cybermesh_executor::outbound::heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();

@@ -10,12 +10,12 @@ use cybermesh_executor::rows::{Space, TicketRow, keys};
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::agents::{enrolment, issue_ticket, remove_agent, withdraw_ticket};
 use cybermesh_fixtures::events;
-use cybermesh_fixtures::fake::{AcceptAll, ZeroSigner, bundle};
+use cybermesh_fixtures::fake::{AcceptAll, ZeroSigner, key_list};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::{Item, ItemKind};
-use cybermesh_proto::event::{Demand, SignedEvent, Signer};
+use cybermesh_proto::event::{BundleDraft, Demand, SignedEvent, Signer};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::AGENT_PAYLOAD_TYPE;
@@ -64,14 +64,17 @@ fn enrolment_writes_the_agent_one_audit_entry_and_one_record() {
 #[test]
 fn ticket_needs_a_quorum_a_known_tenant_and_a_new_key() {
     let mut tenants = Tenants::with_agents(&[]);
-    let ticket = |key, scope| issue_ticket(&bundle(key), scope, 1, 1, false);
+    let ticket = |key, scope| issue_ticket(&key_list(key), scope, 1, 1, false);
     assert_eq!(tenants.send(alone(&tenants, ticket("new", "a"))), Code::GovernanceQuorumLost);
     assert_eq!(tenants.propose(ticket("new", "d/edge")), Code::RuleTenant);
     assert_eq!(tenants.propose(ticket(EDGE, "b")), Code::GovernanceKeyExists);
     assert_eq!(tenants.propose(ticket("a-1", "a")), Code::GovernanceKeyExists);
     let classic = NamedSigner::new("classic", &[Algorithm::Ed25519]);
-    assert_eq!(tenants.propose(issue_ticket(classic.bundle(), "a", 1, 1, false)), Code::GovernanceKeyUnsound);
-    assert_eq!(tenants.propose(renew(kid(EDGE), &bundle("new"), 1)), Code::GovernanceKeyUnknown);
+    assert_eq!(
+        tenants.propose(issue_ticket(classic.key_list(), "a", 1, 1, false)),
+        Code::GovernanceKeyUnsound
+    );
+    assert_eq!(tenants.propose(renew(kid(EDGE), &key_list("new"), 1)), Code::GovernanceKeyUnknown);
     assert_eq!(tenants.enrol("new", FRA, FRA), Code::AuthnDenyRevoked);
 }
 
@@ -142,7 +145,7 @@ fn enrolment_with_an_invalid_field_is_refused() {
     let tenants = Tenants::with_agents(&[]);
     let valid = || tenants.chain.enrolment(EDGE, FRA, FRA, tenants.now);
     let with = |attributes: &[(&str, &str)]| {
-        enrolment(&tenants.chain.trusted, kid(EDGE), &ZeroSigner(bundle(FRA)), FRA, attributes, tenants.now)
+        enrolment(&tenants.chain.trusted, kid(EDGE), &ZeroSigner(key_list(FRA)), FRA, attributes, tenants.now)
     };
     let invalid = [
         Event { seq: 2, ..valid() },
@@ -180,30 +183,31 @@ fn seen_enrolment_cannot_be_altered_or_reused_and_its_key_cannot_be_squatted() {
     let [ticket, rival, host, thief] = ["ticket", "rival", "host", "thief"].map(NamedSigner::validator);
     let mut tenants = Tenants::new();
     for key in [&ticket, &rival] {
-        tenants.govern(issue_ticket(key.bundle(), "a/edge", 9, tenants.now + HOUR, false));
+        tenants.govern(issue_ticket(key.key_list(), "a/edge", 9, tenants.now + HOUR, false));
     }
     let enrol =
-        |agent| enrolment(&tenants.chain.trusted, ticket.bundle().kid(), agent, FRA, &[], tenants.now);
+        |agent| enrolment(&tenants.chain.trusted, ticket.key_list().kid(), agent, FRA, &[], tenants.now);
     let (seen, of_thief) = (enrol(&host), enrol(&thief));
     let item = |event: &Event, key| ItemKind::Event.item(events::signed(event, key)).unwrap();
     let honest = item(&seen, &ticket);
 
     // A validator has only the signature of the ticket, which voters check.
-    let signer = || Signer { bundle: ticket.bundle(), demand: Demand::WholeBundle };
+    let signer = || Signer { key_list: ticket.key_list(), demand: Demand::AllKeys };
     let moved = Event { entity_value: "a/edge/ams".into(), ..seen.clone() };
     let signatures =
         cybermesh_proto::message::pb::event::v1::SignedEvent::decode(honest.bytes()).unwrap().signatures;
     for (event, is_valid) in [(&seen, true), (&of_thief, false), (&moved, false)] {
-        let bytes = SignedEvent::assemble(event.encode_to_vec(), signatures.clone());
+        let bytes = BundleDraft::new([(event.encode_to_vec(), *honest.event().unwrap().nonce())])
+            .assemble(signatures.clone());
         assert_eq!(SignedEvent::decode(&bytes).unwrap().verify(signer(), &PureRust).is_ok(), is_valid);
     }
 
     // The holder of a ticket has only the signature of the host, which the executor checks.
     let mut unsigned = Enrolment::decode(of_thief.payload.clone()).unwrap();
-    unsigned.bundle = encode_canonical(host.bundle());
+    unsigned.key_list = encode_canonical(host.key_list());
     let items = vec![
         item(&moved, &ticket),
-        item(&Event { producer: rival.bundle().kid().0.as_bytes().to_vec(), ..seen }, &rival),
+        item(&Event { producer: rival.key_list().kid().0.as_bytes().to_vec(), ..seen }, &rival),
         item(&with_payload(of_thief, AGENT_PAYLOAD_TYPE, unsigned.encode_to_vec()), &ticket),
         honest.clone(),
         honest,
@@ -218,7 +222,7 @@ fn seen_enrolment_cannot_be_altered_or_reused_and_its_key_cannot_be_squatted() {
 fn applied_enrolment_is_no_rejection_that_a_redrive_could_prove() {
     let service = Account::new("svc", "a", Role::Service, &[]);
     let tenants = Tenants::new();
-    let actions = [register(&service), issue_ticket(&bundle(EDGE), "a", 1, tenants.now + 1, false)];
+    let actions = [register(&service), issue_ticket(&key_list(EDGE), "a", 1, tenants.now + 1, false)];
     let govern = |action| governance(tenants.chain.chain.id, 9, 0, action, &["admin-1", "admin-2"]);
     let enrolment = tenants.enrolment(EDGE, FRA, FRA);
     let mut history = History::new(tenants.chain.clone());

@@ -6,7 +6,7 @@ use cybermesh_executor::applied::Applied;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::rows::{AgentRow, keys};
 use cybermesh_fixtures::agents::{enforcement, issue_ticket};
-use cybermesh_fixtures::fake::bundle;
+use cybermesh_fixtures::fake::key_list;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::Item;
@@ -38,7 +38,7 @@ impl Tenants {
 
     /// Issues a ticket for a day.
     pub fn issue(&mut self, ticket: &str, scope: &str, count: u32) {
-        self.govern(issue_ticket(&bundle(ticket), scope, count, self.now + 24 * HOUR, true));
+        self.govern(issue_ticket(&key_list(ticket), scope, count, self.now + 24 * HOUR, true));
     }
 
     pub fn decide(&mut self, items: Vec<Item>) -> Applied {

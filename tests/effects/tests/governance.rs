@@ -9,10 +9,10 @@ use cybermesh_effects::system_items::{
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{Conduct, KeyRow, SeenTransaction, Space, keys};
-use cybermesh_fixtures::fake::{bundle, validator};
+use cybermesh_fixtures::fake::{key_list, validator};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
-use cybermesh_proto::keys::{Algorithm, KeyBundle};
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Kid};
@@ -50,15 +50,15 @@ fn seen(fixture: &TestChain, item: &Item) -> Option<SeenTransaction> {
     fixture.row(&keys::seen(signed.transaction().valid_until_height, &signed.id()))
 }
 
-/// Combines the Ed25519 key of one bundle with the ML-DSA key of another.
-fn mixed(classical: &KeyBundle, post_quantum: &KeyBundle) -> KeyBundle {
-    let half = |bundle: &KeyBundle, algorithm| (algorithm, bundle.key(algorithm).unwrap().to_vec());
-    KeyBundle::new(vec![half(classical, Algorithm::Ed25519), half(post_quantum, Algorithm::MlDsa44)]).unwrap()
+/// Combines the Ed25519 key of one key list with the ML-DSA key of another.
+fn mixed(classical: &KeyList, post_quantum: &KeyList) -> KeyList {
+    let half = |key_list: &KeyList, algorithm| (algorithm, key_list.key(algorithm).unwrap().to_vec());
+    KeyList::new(vec![half(classical, Algorithm::Ed25519), half(post_quantum, Algorithm::MlDsa44)]).unwrap()
 }
 
-fn with_bundle(account: &Account, bundle: KeyBundle) -> Account {
+fn with_key_list(account: &Account, key_list: KeyList) -> Account {
     let mut account = account.clone();
-    account.key.bundle = bundle;
+    account.key.key_list = key_list;
     account
 }
 
@@ -115,12 +115,12 @@ fn refused_transaction_writes_only_its_replay_marker() {
     let cases = [
         (register(&det), Code::GovernanceKeyExists),
         (register(&spare), Code::GovernanceKeyUnsound),
-        (renew(det.kid(), &bundle("admin-1"), 5), Code::GovernanceKeyExists),
-        (renew(det.kid(), &det.key.bundle, 5), Code::GovernanceKeyExists),
-        (renew(outsider, &bundle("x"), 5), Code::GovernanceKeyUnknown),
+        (renew(det.kid(), &key_list("admin-1"), 5), Code::GovernanceKeyExists),
+        (renew(det.kid(), &det.key.key_list, 5), Code::GovernanceKeyExists),
+        (renew(outsider, &key_list("x"), 5), Code::GovernanceKeyUnknown),
         (revoke(outsider), Code::GovernanceKeyUnknown),
         (validators(&["node-1"], &[]), Code::GovernanceSetUnsafe),
-        (administrators(1, &[bundle("det-1")]), Code::GovernanceAdministratorsUnsafe),
+        (administrators(1, &[key_list("det-1")]), Code::GovernanceAdministratorsUnsafe),
         (parameters(&[("conduct_gain", 7), ("nothing", 1)]), Code::GovernanceParameter),
         (parameters(&[("conduct_gain", 7), ("deny_score", 10_001)]), Code::GovernanceParameter),
     ];
@@ -167,7 +167,7 @@ fn removed_administrators_lose_authority_within_the_block() {
     let step = |nonce, value, signers: &[&str]| {
         governance(id, 50, nonce, parameters(&[("deny_score", value)]), signers)
     };
-    let new = administrators(1, &[bundle("admin-1"), bundle("admin-4")]);
+    let new = administrators(1, &[key_list("admin-1"), key_list("admin-4")]);
     let codes = fixture.block(
         NOW,
         vec![
@@ -189,30 +189,30 @@ fn removed_administrators_lose_authority_within_the_block() {
 #[test]
 fn reused_public_key_is_refused() {
     let det = Account::producer("det-1", "acme");
-    let (admin, fresh, node) = (bundle("admin-1"), bundle("fresh"), validator("node-1"));
+    let (admin, fresh, node) = (key_list("admin-1"), key_list("fresh"), validator("node-1"));
     let with_key = |key: &[u8]| {
         let half = (Algorithm::MlDsa44, fresh.key(Algorithm::MlDsa44).unwrap().to_vec());
-        KeyBundle::new(vec![(Algorithm::Ed25519, key.to_vec()), half]).unwrap()
+        KeyList::new(vec![(Algorithm::Ed25519, key.to_vec()), half]).unwrap()
     };
     let with_halves = |algorithm, key: &[u8]| {
         let half = (Algorithm::Ed25519, fresh.key(Algorithm::Ed25519).unwrap().to_vec());
-        KeyBundle::new(vec![half, (algorithm, key.to_vec())]).unwrap()
+        KeyList::new(vec![half, (algorithm, key.to_vec())]).unwrap()
     };
     let taken = [
         mixed(&admin, &fresh),
         mixed(&fresh, &admin),
-        mixed(&det.key.bundle, &fresh),
-        mixed(&fresh, &det.key.bundle),
+        mixed(&det.key.key_list, &fresh),
+        mixed(&fresh, &det.key.key_list),
         with_key(&node.ed25519.0),
         with_key(&node.libp2p.0),
         with_halves(Algorithm::MlDsa44, &node.ml_dsa_44.0),
         with_halves(Algorithm::MlDsa65, &node.ml_dsa_65.0),
     ];
-    for bundle in taken {
+    for key_list in taken {
         let mut fixture = fixture(&[&det]);
-        let account = with_bundle(&Account::producer("x", "acme"), bundle.clone());
-        let admins = administrators(1, &[cybermesh_fixtures::fake::bundle("admin-2"), bundle.clone()]);
-        let codes = act(&mut fixture, 1, &[register(&account), renew(det.kid(), &bundle, 9), admins]);
+        let account = with_key_list(&Account::producer("x", "acme"), key_list.clone());
+        let admins = administrators(1, &[cybermesh_fixtures::fake::key_list("admin-2"), key_list.clone()]);
+        let codes = act(&mut fixture, 1, &[register(&account), renew(det.kid(), &key_list, 9), admins]);
         let (exists, unsafe_) = (Code::GovernanceKeyExists, Code::GovernanceAdministratorsUnsafe);
         assert_eq!(codes, [exists, exists, unsafe_]);
     }
@@ -221,12 +221,12 @@ fn reused_public_key_is_refused() {
 #[test]
 fn validator_with_a_reused_key_is_refused() {
     let det = Account::producer("det-1", "acme");
-    let of = |bundle: &KeyBundle, algorithm| bundle.key(algorithm).unwrap().to_vec();
+    let of = |key_list: &KeyList, algorithm| key_list.key(algorithm).unwrap().to_vec();
     let mut cases = vec![validator("node-5"); 4];
-    cases[0].ed25519.0 = of(&det.key.bundle, Algorithm::Ed25519).try_into().unwrap();
-    cases[1].libp2p.0 = of(&bundle("admin-3"), Algorithm::Ed25519).try_into().unwrap();
-    cases[2].ml_dsa_44.0 = of(&bundle("admin-3"), Algorithm::MlDsa44).try_into().unwrap();
-    cases[3].ml_dsa_44.0 = of(&det.key.bundle, Algorithm::MlDsa44).try_into().unwrap();
+    cases[0].ed25519.0 = of(&det.key.key_list, Algorithm::Ed25519).try_into().unwrap();
+    cases[1].libp2p.0 = of(&key_list("admin-3"), Algorithm::Ed25519).try_into().unwrap();
+    cases[2].ml_dsa_44.0 = of(&key_list("admin-3"), Algorithm::MlDsa44).try_into().unwrap();
+    cases[3].ml_dsa_44.0 = of(&det.key.key_list, Algorithm::MlDsa44).try_into().unwrap();
     for one in cases {
         let mut fixture = fixture(&[&det]);
         assert_eq!(act(&mut fixture, 1, &[validators(&[], &[one])]), [Code::GovernanceKeyExists]);
@@ -234,12 +234,12 @@ fn validator_with_a_reused_key_is_refused() {
     let mut fixture = fixture(&[&det]);
     let inside = Account::producer("x", "acme");
     let half = |key: &[u8]| {
-        KeyBundle::new(vec![
+        KeyList::new(vec![
             (Algorithm::Ed25519, key.to_vec()),
-            (Algorithm::MlDsa44, of(&inside.key.bundle, Algorithm::MlDsa44)),
+            (Algorithm::MlDsa44, of(&inside.key.key_list, Algorithm::MlDsa44)),
         ])
     };
-    let theft = with_bundle(&inside, half(&validator("node-5").libp2p.0).unwrap());
+    let theft = with_key_list(&inside, half(&validator("node-5").libp2p.0).unwrap());
     let codes = act(&mut fixture, 1, &[validators(&[], &[validator("node-5")]), register(&theft)]);
     assert_eq!(
         codes,
@@ -252,10 +252,10 @@ fn validator_with_a_reused_key_is_refused() {
 fn retired_keys_cannot_be_registered_again() {
     let det = Account::producer("det-1", "acme");
     let mut fixture = fixture(&[&det]);
-    let three = ["admin-1", "admin-2", "admin-4"].map(bundle);
+    let three = ["admin-1", "admin-2", "admin-4"].map(key_list);
     let codes = act(&mut fixture, 1, &[revoke(det.kid()), administrators(2, &three)]);
     assert_eq!(codes, [Code::GovernanceApplied; 2]);
-    let back = ["admin-1", "admin-2", "admin-3"].map(bundle);
+    let back = ["admin-1", "admin-2", "admin-3"].map(key_list);
     let codes = act(&mut fixture, 9, &[register(&det), revoke(det.kid()), administrators(2, &back)]);
     let expected =
         [Code::GovernanceKeyExists, Code::GovernanceKeyUnknown, Code::GovernanceAdministratorsUnsafe];
@@ -270,8 +270,8 @@ fn retired_keys_cannot_be_registered_again() {
 
 #[test]
 fn unsafe_administrators_are_refused() {
-    let twice = [bundle("a"), mixed(&bundle("a"), &bundle("b"))];
-    let alone = KeyBundle::new(vec![(Algorithm::Ed25519, vec![9; 32])]).unwrap();
+    let twice = [key_list("a"), mixed(&key_list("a"), &key_list("b"))];
+    let alone = KeyList::new(vec![(Algorithm::Ed25519, vec![9; 32])]).unwrap();
     let cases = [administrators(1, &twice), administrators(1, &[alone])];
     for action in cases {
         assert_eq!(act(&mut fixture(&[]), 1, &[action]), [Code::GovernanceAdministratorsUnsafe]);
@@ -282,16 +282,19 @@ fn unsafe_administrators_are_refused() {
 fn an_overlap_never_lengthens_the_life_of_a_key() {
     let det = Account::producer("det-1", "acme");
     let mut fixture = fixture(&[&det]);
-    assert_eq!(act(&mut fixture, 1, &[renew(det.kid(), &bundle("det-1b"), 10)]), [Code::GovernanceApplied]);
+    assert_eq!(act(&mut fixture, 1, &[renew(det.kid(), &key_list("det-1b"), 10)]), [Code::GovernanceApplied]);
     assert_eq!(end_of(&fixture, det.kid()), Some(11));
-    assert_eq!(act(&mut fixture, 2, &[renew(det.kid(), &bundle("det-1c"), 500)]), [Code::GovernanceApplied]);
+    assert_eq!(
+        act(&mut fixture, 2, &[renew(det.kid(), &key_list("det-1c"), 500)]),
+        [Code::GovernanceApplied]
+    );
     assert_eq!(end_of(&fixture, det.kid()), Some(11), "the longer overlap changes nothing");
-    assert_eq!(act(&mut fixture, 3, &[renew(det.kid(), &bundle("det-1d"), 2)]), [Code::GovernanceApplied]);
+    assert_eq!(act(&mut fixture, 3, &[renew(det.kid(), &key_list("det-1d"), 2)]), [Code::GovernanceApplied]);
     assert_eq!(end_of(&fixture, det.kid()), Some(5), "the shorter overlap moves the end");
     let item_for = |seq| signed(&det, &event(&det, 0, seq, NOW, "user", "mallory"));
     assert_eq!(fixture.block(NOW + 3, vec![item_for(1)]), [Code::EventApplied], "height 4");
     let ended =
-        [renew(det.kid(), &bundle("det-1e"), 500), revoke(det.kid()), Action::AmendKey(amend(&det, 1))];
+        [renew(det.kid(), &key_list("det-1e"), 500), revoke(det.kid()), Action::AmendKey(amend(&det, 1))];
     let codes = act(&mut fixture, 4, &ended);
     assert_eq!(codes, [Code::GovernanceKeyUnknown; 3], "the key has ended at height 5");
     assert_eq!(fixture.block(NOW + 5, vec![item_for(2)]), [Code::AuthnDenyRevoked]);
@@ -302,7 +305,7 @@ fn an_overlap_never_lengthens_the_life_of_a_key() {
 fn the_longest_overlap_is_ten_million_heights() {
     let [a, b] = ["a", "b"].map(|name| Account::producer(name, "acme"));
     let mut fixture = fixture(&[&a, &b]);
-    let overlap = |account: &Account, name, heights| renew(account.kid(), &bundle(name), heights);
+    let overlap = |account: &Account, name, heights| renew(account.kid(), &key_list(name), heights);
     act(&mut fixture, 1, &[overlap(&a, "a2", i64::MAX as u64), overlap(&b, "b2", 10_000_000)]);
     assert_eq!((end_of(&fixture, a.kid()), end_of(&fixture, b.kid())), (Some(10_000_001), Some(10_000_001)));
 }
@@ -321,8 +324,8 @@ fn renewed_key_inherits_terms_and_conduct() {
     fixture.block(NOW, vec![signed(&det, &found), signed(&analyst, &verdict)]);
     let old: Conduct = fixture.row(&keys::conduct(det.id())).unwrap();
     assert_eq!((old.bp, old.streams), (8000, 1));
-    let next = with_bundle(&det, bundle("det-1b"));
-    act(&mut fixture, 1, &[renew(det.kid(), &next.key.bundle, 9)]);
+    let next = with_key_list(&det, key_list("det-1b"));
+    act(&mut fixture, 1, &[renew(det.kid(), &next.key.key_list, 9)]);
     let conduct: Conduct = fixture.row(&keys::conduct(next.id())).unwrap();
     assert_eq!((conduct.bp, conduct.streams), (8000, 0), "the new key inherits conduct, but no streams");
     let (old, new) = (key_row(&fixture, det.kid()).unwrap(), key_row(&fixture, next.kid()).unwrap());
@@ -336,13 +339,13 @@ fn renewed_key_inherits_terms_and_conduct() {
 
 #[test]
 fn only_producers_may_omit_the_post_quantum_signature() {
-    let alone = KeyBundle::new(vec![(Algorithm::Ed25519, vec![9; 32])]).unwrap();
-    let small = with_bundle(&Account::producer("small", "acme").ed25519_only(), alone.clone());
+    let alone = KeyList::new(vec![(Algorithm::Ed25519, vec![9; 32])]).unwrap();
+    let small = with_key_list(&Account::producer("small", "acme").ed25519_only(), alone.clone());
     let service = Account::new("svc", "acme", Role::Service, &[]);
     let mut fixture = fixture(&[&small, &service]);
-    let owing = with_bundle(
+    let owing = with_key_list(
         &Account::producer("x", "acme"),
-        KeyBundle::new(vec![(Algorithm::Ed25519, vec![8; 32])]).unwrap(),
+        KeyList::new(vec![(Algorithm::Ed25519, vec![8; 32])]).unwrap(),
     );
     let mut raised = amend(&small, 1);
     raised.ed25519_only = false;
@@ -353,10 +356,10 @@ fn only_producers_may_omit_the_post_quantum_signature() {
         1,
         &[
             register(&owing),
-            register(&with_bundle(&service, bundle("svc-2")).ed25519_only()),
+            register(&with_key_list(&service, key_list("svc-2")).ed25519_only()),
             Action::AmendKey(raised),
             Action::AmendKey(spared),
-            renew(service.kid(), &KeyBundle::new(vec![(Algorithm::Ed25519, vec![7; 32])]).unwrap(), 1),
+            renew(service.kid(), &KeyList::new(vec![(Algorithm::Ed25519, vec![7; 32])]).unwrap(), 1),
         ],
     );
     assert_eq!(codes, [Code::GovernanceKeyUnsound; 5], "the post-quantum key is required");

@@ -7,14 +7,12 @@ use cybermesh_effects::system_items::chain_of;
 use cybermesh_effects::{Account, Setup, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::chain::Topic;
-use cybermesh_executor::outbound::leaf_of_item;
 use cybermesh_executor::rows::Mode;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::{Demand, Migrated, Signer};
 use cybermesh_proto::genesis::Role;
-use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
@@ -85,12 +83,13 @@ fn redrive(history: &History, attempt: u32, migration: Option<Migration>) -> Ite
 }
 
 /// Rebuilds the record about the only item of a block, and checks that the decision covers it.
-fn event_record(applied: &Applied, item: &Item) -> EventRecord {
+fn event_leaf(applied: &Applied, item: &Item) -> Leaf {
     let row = applied.outbound.iter().find(|row| row.topic == Topic::Events as u16).unwrap();
-    let (key, value) = leaf_of_item(row.topic, item, applied.items[0].outcome, NOW).unwrap();
-    let leaf = Leaf { topic: "control.events.v1".into(), partition: row.partition, seq: row.seq, key, value };
-    assert_eq!(leaf_hash(&leaf.encode_to_vec()), row.leaf_hash);
-    EventRecord::decode(leaf.value.as_slice()).unwrap()
+    cybermesh_effects::outbound_leaf(std::slice::from_ref(item), applied, row, NOW)
+}
+
+fn event_record(applied: &Applied, item: &Item) -> EventRecord {
+    EventRecord::decode(event_leaf(applied, item).value.as_slice()).unwrap()
 }
 
 #[test]
@@ -128,8 +127,9 @@ fn migrated_event_has_the_effect_of_the_same_event_from_its_producer() {
 fn record_has_the_original_the_migration_and_the_operator() {
     let mut history = denied();
     let item = redrive(&history, 0, Some(to_version_2("ssh")));
-    let record = event_record(&history.block(NOW, vec![item.clone()]), &item);
-    assert_eq!(record.signed_event, history.blocks[1][0].item.bytes());
+    let applied = history.block(NOW, vec![item.clone()]);
+    assert_eq!(event_leaf(&applied, &item).event, history.blocks[1][0].item.event().unwrap().event_bytes());
+    let record = event_record(&applied, &item);
     assert_eq!(record.migration, Some(to_version_2("ssh")));
     assert_eq!(record.migrated_by, operator().kid().0.as_bytes());
 }
@@ -157,7 +157,7 @@ fn migration_changes_no_other_field_and_never_passes_as_signed_by_the_producer()
     assert_eq!(event.migrated(), Some(&Migrated { operator: operator().kid(), from_version: 1 }));
 
     let detector = detector();
-    let signer = Signer { bundle: &detector.key.bundle, demand: Demand::WholeBundle };
+    let signer = Signer { key_list: &detector.key.key_list, demand: Demand::AllKeys };
     assert!(signed(&detector, &old_event()).event().unwrap().verify(signer, &AcceptAll).is_ok());
     assert_eq!(event.verify(signer, &AcceptAll).err().unwrap().code, Code::AuthnDenySignature);
 }

@@ -6,39 +6,27 @@ use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_verdict};
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{log_report, parameters, two_votes, validators};
-use cybermesh_effects::{Account, Setup, TestChain};
+use cybermesh_effects::{Account, Setup, TestChain, outbound_leaf};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::chain::TOPICS;
-use cybermesh_executor::outbound::{commits, heads, leaf_of_item, name, partition};
+use cybermesh_executor::outbound::{commits, heads, name, partition};
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::fake::validator;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_proto::Code;
 use cybermesh_proto::consensus::{Item, OutboxHeads};
 use cybermesh_proto::genesis::Role;
-use cybermesh_proto::merkle::{BlockTree, leaf_hash};
+use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
-use cybermesh_proto::message::pb::control::v1::{AuditRecord, EventRecord, Leaf, PolicyRule, Reputation};
-use cybermesh_proto::{Code, ItemId};
+use cybermesh_proto::message::pb::control::v1::{AuditRecord, EventRecord, PolicyRule, Reputation};
 use prost::Message as _;
 
 const NOW: u64 = BEGIN_MS + 1000;
 const EVENTS: u16 = 4;
 const POLICY: u16 = 6;
 const REPUTATION: u16 = 7;
-
-/// Returns a row's leaf, rebuilding it from the item if the row is a reference.
-fn leaf(items: &[Item], applied: &Applied, row: &cybermesh_executor::applied::OutboundRow, now: u64) -> Leaf {
-    match &row.body {
-        OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).unwrap(),
-        OutboundBody::Item { index } => {
-            let (item, decided) = (&items[*index as usize], &applied.items[*index as usize]);
-            let (key, value) = leaf_of_item(row.topic, item, decided.outcome, now).unwrap();
-            Leaf { topic: name(row.topic).into(), partition: row.partition, seq: row.seq, key, value }
-        }
-    }
-}
 
 /// A seeded generator of valid and invalid events, evidence, redrives and reports, which together cover all
 /// record types.
@@ -118,8 +106,7 @@ fn record_seqs_have_no_gaps_and_match_the_heads() {
                 let last = newest.entry((row.topic, row.partition)).or_insert(0);
                 assert_eq!(row.seq, *last + 1, "{} {}", name(row.topic), row.partition);
                 *last = row.seq;
-                let leaf = leaf(&items, &applied, row, now);
-                assert_eq!(leaf_hash(&leaf.encode_to_vec()), row.leaf_hash);
+                let leaf = outbound_leaf(&items, &applied, row, now);
                 assert_eq!(
                     (leaf.topic.as_str(), leaf.partition, leaf.seq),
                     (name(row.topic), row.partition, row.seq)
@@ -174,7 +161,8 @@ fn audit_records_are_in_the_order_of_the_log_in_one_partition() {
         let (items, applied) = generator.block(now);
         let mut leaves = applied.audit_leaves.iter();
         for row in applied.outbound.iter().filter(|row| row.topic == 0) {
-            let record = AuditRecord::decode(leaf(&items, &applied, row, now).value.as_slice()).unwrap();
+            let record =
+                AuditRecord::decode(outbound_leaf(&items, &applied, row, now).value.as_slice()).unwrap();
             assert_eq!((record.index, &record.leaf), (next, leaves.next().unwrap()));
             partitions.insert(row.partition);
             next += 1;
@@ -192,24 +180,17 @@ fn event_record_contains_the_event_only_if_applied() {
         let now = NOW + step * 7000;
         let (items, applied) = generator.block(now);
         for row in applied.outbound.iter().filter(|row| row.topic == EVENTS) {
-            let OutboundBody::Item { index } = row.body else { panic!("events are references") };
-            let record = EventRecord::decode(leaf(&items, &applied, row, now).value.as_slice()).unwrap();
+            let OutboundBody::Item { index, .. } = row.body else { panic!("events are references") };
+            let leaf = outbound_leaf(&items, &applied, row, now);
+            let record = EventRecord::decode(leaf.value.as_slice()).unwrap();
             let outcome = Code::from_number(applied.items[index as usize].outcome).unwrap();
             let effective =
                 matches!(outcome, Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied);
-            assert_eq!(!record.signed_event.is_empty(), effective, "{}", outcome.name());
-            assert_eq!(record.nonce.len(), if effective { 0 } else { 16 });
+            let event = items[index as usize].event().unwrap();
+            assert_eq!(leaf.event, if effective { event.event_bytes() } else { &[] }, "{}", outcome.name());
+            assert_eq!(record.nonce, event.nonce());
             assert_eq!((record.outcome, record.decided_at_ms), (outcome.number().into(), now));
-            if matches!(items[index as usize], Item::Event(_)) {
-                assert_eq!(record.event_id, applied.items[index as usize].id.0.as_bytes());
-            } else {
-                let origin = cybermesh_proto::event::SignedEvent::decode(&record.signed_event);
-                let named = origin.map(|origin| ItemId(origin.id().0).0.as_bytes().to_vec());
-                assert!(
-                    named.is_err() || named.unwrap() == record.event_id,
-                    "a redrive's record names the event"
-                );
-            }
+            assert_eq!(record.event_id, event.id().0.as_bytes(), "a redrive's record names the event too");
             seen.insert(outcome.number());
         }
     }
@@ -297,7 +278,7 @@ fn records<M: prost::Message + Default>(
 ) -> Vec<(Vec<u8>, M)> {
     let rows = applied.outbound.iter().filter(|row| row.topic == topic);
     rows.map(|row| {
-        let leaf = leaf(items, applied, row, now);
+        let leaf = outbound_leaf(items, applied, row, now);
         (leaf.key, M::decode(leaf.value.as_slice()).unwrap())
     })
     .collect()

@@ -2,6 +2,7 @@
 
 use cybermesh_effects::items::{id, with_verdict};
 use cybermesh_effects::system_items::set_groups;
+use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::chain::Topic;
 use cybermesh_executor::rows::{Held, Mode, Origin, RuleAction};
 use cybermesh_proto::Code;
@@ -265,7 +266,13 @@ fn denied_event_has_a_dead_letter_with_the_message_and_no_other_effect() {
     site.enable("acme/unreached", &on_failure("action: deny"));
     let event = site.event("det", EVE);
     assert_eq!(site.send(&[event.clone(), event.clone()]), [Code::PolicyDenied, Code::EventSeqUsed]);
-    let [letter]: [DeadLetter; 1] = site.records(Topic::Dlq).try_into().unwrap();
+    let rows: Vec<_> = site.last.outbound.iter().filter(|row| row.topic == Topic::Dlq as u16).collect();
+    assert!(
+        matches!(rows[..], [row] if matches!(row.body, OutboundBody::Item { .. })),
+        "no copy of the signatures"
+    );
+    let leaf = cybermesh_effects::outbound_leaf(&[sign(&event)], &site.last, rows[0], site.now);
+    let letter: DeadLetter = prost::Message::decode(leaf.value.as_slice()).unwrap();
     assert_eq!(letter.message, "policy acme/ssh revision 1, rule guessing: Ask the owner");
     assert_eq!(letter.original, sign(&event).bytes());
     assert_eq!((site.rules(), site.row(EVE)), (vec![], Default::default()));

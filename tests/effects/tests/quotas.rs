@@ -6,7 +6,7 @@ use cybermesh_executor::rows::{Meter, Mode, Space, Usage};
 use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::event::v1::Event;
 
-use crate::site::{EVE, HOUR, MINUTE, SECOND, Site, account, on_failure, sign};
+use crate::site::{EVE, HOUR, MINUTE, SECOND, Site, account, on_failure};
 
 const SEVEN: &str = "quotas: [{per: producer, events: 7/min}]";
 
@@ -50,13 +50,19 @@ fn executor_applies_events_beyond_the_quota_and_the_producer_repays_the_debt() {
 }
 
 #[test]
-fn bytes_are_those_of_the_signed_event() {
+fn applied_finding_pays_its_share_of_the_signatures_and_a_dead_letter_or_evidence_pays_all() {
     let mut site = Site::with("quotas: [{per: tenant, bytes: 50GiB/30d}]");
-    let items = ["det", "det-2"].map(|name| sign(&site.event(name, EVE)));
-    let bytes: usize = items.iter().map(|item| item.bytes().len()).sum();
-    site.block(items.into());
+    let mut events = [(); 8].map(|()| site.event("det", EVE));
+    events[2].created_at_ms += HOUR;
+    events[5].r#type = "Evidence.Attach.v1".into();
+    let item = cybermesh_effects::items::bundle(&account("det"), &events);
+    let signed = item.bundle().unwrap().events();
+    let shares: u64 = [0, 1, 3, 4, 6, 7].iter().map(|nth| signed[*nth].charged_bytes()).sum();
+    let copies = (signed[2].encode().len() + signed[5].encode().len()) as u64;
+    assert!(shares < item.bytes().len() as u64);
+    site.block(vec![item]);
     let [usage]: [Usage; 1] = site.all().try_into().unwrap();
-    assert_eq!((usage.events, usage.bytes.unwrap().used(site.now)), (None, bytes as u64));
+    assert_eq!((usage.events, usage.bytes.unwrap().used(site.now)), (None, shares + copies));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{ActiveKey, active_key_at};
 use cybermesh_executor::rows::{Administrators, KeyRow, Space, keys};
-use cybermesh_fixtures::fake::bundle;
+use cybermesh_fixtures::fake::key_list;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Kid};
@@ -67,7 +67,7 @@ fn amendments_within_the_lookback_are_limited() {
 fn administrator_changes_within_the_lookback_are_limited() {
     let mut fixture = fixture(&[]);
     let set = |nonce: u64| {
-        administrators(2, &[bundle("admin-1"), bundle("admin-2"), bundle(&format!("new-{nonce}"))])
+        administrators(2, &[key_list("admin-1"), key_list("admin-2"), key_list(&format!("new-{nonce}"))])
     };
     let codes: Vec<_> = (1..=16).map(|nonce| act(&mut fixture, nonce, &[set(nonce)])[0]).collect();
     let (applied, often) = (Code::GovernanceApplied, Code::GovernanceTooOften);
@@ -99,7 +99,7 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
             let action = match rng.below(30) {
                 0 => revoke(kid),
                 1 | 2 => {
-                    let new = bundle(&format!("{seed}-{nonce}"));
+                    let new = key_list(&format!("{seed}-{nonce}"));
                     kids.push(new.kid());
                     renew(kid, &new, rng.below(80))
                 }
@@ -109,7 +109,7 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
             // One key and the administrators change as often as allowed, which exercises the edge of the
             // lookback.
             let frequent = Action::AmendKey(control_amend(accounts[0].kid(), rng.below(10_001) as u32));
-            let admins = [bundle("admin-1"), bundle("admin-2"), bundle(&format!("a-{seed}-{nonce}"))];
+            let admins = [key_list("admin-1"), key_list("admin-2"), key_list(&format!("a-{seed}-{nonce}"))];
             for code in act(&mut fixture, 3 * nonce, &[action, frequent, administrators(2, &admins)]) {
                 *counts.entry(code.name()).or_insert(0) += 1;
             }

@@ -44,7 +44,9 @@ fn conflicting_event_is_a_dead_letter_and_a_duplicate_is_not() {
 #[test]
 fn seqs_used_by_another_program_are_reported_as_taken() {
     let mut fixture = fixture();
-    fixture.block(NOW, (1..=5000).map(|seq| item_for(seq, "load")).collect());
+    for seqs in [1..=2500, 2501..=5000] {
+        fixture.block(NOW, seqs.map(|seq| item_for(seq, "load")).collect());
+    }
     for first in [1, 2000, 4900] {
         let late = (first..first + 100).map(|seq| item_for(seq, "found")).collect();
         assert_eq!(fixture.block(NOW + 1, late), [Code::EventSeqTaken; 100], "from {first}");

@@ -7,15 +7,15 @@ use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::block::{Parent, apply};
 use cybermesh_executor::chain::Topic;
-use cybermesh_executor::outbound::leaf_of_item;
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree::{TreeView as _, prove_entry};
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_proto::Code;
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::Item;
+use cybermesh_proto::consensus::{Item, ItemKind};
+use cybermesh_proto::event::BundleDraft;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::message::pb::control::v1::{AgentRecord, EventRecord, Leaf, PolicyRule, Reputation};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, Leaf, PolicyRule, Reputation};
+use cybermesh_proto::message::signature_list;
 use cybermesh_proto::state_proof::{DELETED, key_hash, scope_of, subtree_of};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_verify::SubtreeList;
@@ -116,15 +116,18 @@ fn every_audit_leaf_and_record_has_its_own_nonce() {
 }
 
 #[test]
-fn record_of_a_rejected_event_depends_on_its_signature() {
-    let [one, other] = [1, 2].map(|byte| {
-        let item = finding_of_b(&mut Tenants::new(), byte);
-        let (_, value) =
-            leaf_of_item(Topic::Events as u16, &item, Code::EventDatedAhead.number(), 0).unwrap();
-        EventRecord::decode(value.as_slice()).unwrap()
+fn salts_depend_on_the_nonce_of_each_event_in_a_bundle() {
+    // The dummy signatures are equal, as the readers of two events of one bundle know the same signature.
+    let salts = [[0, 0], [1, 0], [0, 1]].map(|nonces| {
+        let mut tenants = Tenants::new();
+        let events = nonces.map(|byte| (tenants.event("b-1", &user("bob")).encode_to_vec(), [byte; 16]));
+        let halves =
+            [Algorithm::Ed25519, Algorithm::MlDsa44].map(|one| (one, vec![0; one.signature_bytes()]));
+        let bytes = BundleDraft::new(events).assemble(signature_list(account("b-1").kid(), halves.into()));
+        let applied = tenants.chain.batches(tenants.now, vec![vec![ItemKind::Event.item(bytes).unwrap()]]);
+        applied.tree.tree.entry(&keys::subtree(Space::Subjects, "b")).unwrap().salt
     });
-    assert_eq!(one.event_id, other.event_id);
-    assert_ne!(one.nonce, other.nonce);
+    assert_eq!(BTreeSet::from(salts).len(), 3);
 }
 
 #[test]

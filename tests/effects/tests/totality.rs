@@ -66,6 +66,49 @@ fn panicking_event_is_rolled_back_and_consumes_its_seq() {
 }
 
 #[test]
+fn panic_in_a_bundle_spares_its_neighbours() {
+    let det = Account::producer("det-1", "acme").denies_alone();
+    let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    let mut events =
+        [1, 2, 3].map(|seq| Event { severity_id: 6, ..event(&det, 0, seq, NOW, "user", "mallory") });
+    events[1] = panicking(&det, 2);
+    let item = cybermesh_effects::items::bundle(&det, &events);
+    let outcomes = with_planted_panics(|| fixture.block(NOW, vec![item.clone()]));
+    assert_eq!(outcomes, [Code::EventApplied, Code::ExecutorFault, Code::EventApplied]);
+    assert_eq!(fixture.block(NOW, vec![item]), [Code::EventSeqUsed; 3]);
+}
+
+/// A panic at the end of a block makes all its items run with savepoints. Without the panic, they change rows in place.
+#[test]
+fn run_with_savepoints_has_the_effects_of_the_run_without() {
+    let (mut scenario, mut fixture) = Scenario::new(3);
+    let mut faults = 0;
+    for number in 0..60 {
+        let mut items = scenario.block(&fixture, 60);
+        let expected = fixture.try_block(scenario.now_ms, vec![items.clone()]);
+        let det = Account::producer("det-0", "acme");
+        let last = Event { entity_kind: "mailbox".into(), ..panicking(&det, 500_000 + number) };
+        items.push(signed(&det, &last));
+        let applied = with_planted_panics(|| fixture.batches(scenario.now_ms, vec![items]));
+        let scores = |applied: &cybermesh_executor::applied::Applied| {
+            let space = Some(cybermesh_executor::rows::Space::Subjects);
+            let writes =
+                applied.writes.iter().filter(|(key, _)| cybermesh_executor::rows::Space::of(key) == space);
+            writes.cloned().collect::<Vec<_>>()
+        };
+        if codes(&applied).last() == Some(&Code::ExecutorFault) {
+            faults += 1;
+            assert_eq!(applied.items[..expected.items.len()], expected.items);
+            assert_eq!(
+                (scores(&applied), &applied.changed_rules),
+                (scores(&expected), &expected.changed_rules)
+            );
+        }
+    }
+    assert!(faults > 5, "only {faults} blocks ran twice");
+}
+
+#[test]
 fn a_block_full_of_panics_is_applied() {
     let det = Account::producer("det-1", "acme");
     let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
@@ -143,7 +186,7 @@ fn every_item_of_a_hostile_scenario_ends_with_a_code() {
         let (mut scenario, mut fixture) = Scenario::new(seed);
         for _ in 0..40 {
             let items: Vec<Item> = scenario.block(&fixture, 50);
-            let count = items.len();
+            let count: usize = items.iter().map(Item::transaction_count).sum();
             let applied = fixture.batches(scenario.now_ms, vec![items]);
             assert_eq!((applied.items.len(), applied.decision.tx.size.get()), (count, count as u64));
             assert!(!codes(&applied).contains(&Code::ExecutorFault), "seed {seed}");

@@ -22,7 +22,7 @@ use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::secret::Secret;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_fixtures::fake::{AcceptAll, bundle};
+use cybermesh_fixtures::fake::{AcceptAll, key_list};
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -185,7 +185,7 @@ fn continued_chain_keeps_registrations_revocations_and_the_rest_of_an_overlap() 
     let changes = [
         register(&detector("late")),
         revoke(detector("stolen").kid()),
-        renew(detector("renewed").kid(), &bundle("successor"), 2),
+        renew(detector("renewed").kid(), &key_list("successor"), 2),
         Action::AmendKey(amend(&detector("det"), 77)),
     ];
     let items = changes.map(|action| govern(&old, action)).into();

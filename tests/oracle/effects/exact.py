@@ -30,7 +30,7 @@ def exact_rows(state) -> dict:
         flags = BOOLEANS[ticket.peers] + BOOLEANS[ticket.withdrawn]
         rows[_key(TICKETS, tenant_of(ticket.scope), kid)] = b"\x87" + fields + flags
     for path, agent in fleet.agents.items():
-        peer = path, agent.bundle.kid(), agent.bundle.key(ED25519), agent.attributes
+        peer = path, agent.key_list.kid(), agent.key_list.key(ED25519), agent.attributes
         rows[_key(PEERS, f"{tenant_of(path)}/{agent.ticket.hex()}", path.encode())] = cbor.encode(peer)
         rows[_key(AGENTS, tenant_of(path), path.encode())] = cbor.encode([peer, *_status(agent)])
     clock = fleet.silence

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 from cybermesh.access import tenant_of
 from cybermesh.agents import ENFORCED, ENROL, read_payload
-from cybermesh.keys import ED25519, KeyBundle
+from cybermesh.keys import ED25519, KeyList
 from cybermesh.refusal import Refusal
 from cybermesh.schema import decode_canonical
 
@@ -46,7 +46,7 @@ class Agent:
     """An enrolled agent. `deadline_ms` and `queued_ms` are times on the clock of `Silence`."""
 
     path: str
-    bundle: KeyBundle
+    key_list: KeyList
     attributes: list
     ticket: bytes
     enrolled_ms: int
@@ -93,7 +93,7 @@ class Fleet:
         self.tickets[kid].withdrawn = True
         for path, agent in sorted(self.agents.items()):
             if with_agents and agent.ticket == kid:
-                self.remove_agent(path, agent.bundle.kid())
+                self.remove_agent(path, agent.key_list.kid())
         return None
 
     def remove_agent(self, path: str, kid: bytes):
@@ -113,7 +113,7 @@ class Fleet:
         return self._enrol(event, payload, now) if event.type == ENROL else self._acknowledge(event, payload, now)
 
     def _holder(self, path: str):
-        return self.agents[path].bundle.kid() if path in self.agents else None
+        return self.agents[path].key_list.kid() if path in self.agents else None
 
     def _register(self, kid: bytes, scope: str, event_type: str, algorithms: list) -> None:
         key = Key(kid, tenant_of(scope), [event_type], algorithms, "whole", 0, False, False, of_agent=True)
@@ -121,8 +121,8 @@ class Fleet:
 
     def _enrol(self, event, enrolment, now: int) -> str:
         path, ticket = event.entity_value, self.tickets.get(event.producer)
-        bundle = decode_canonical(KeyBundle, enrolment.bundle)
-        kid, algorithms = bundle.kid(), bundle.algorithms()
+        key_list = decode_canonical(KeyList, enrolment.key_list)
+        kid, algorithms = key_list.kid(), key_list.algorithms()
         if ticket is None:
             return "ticket.unknown"
         has_signed = [(one.kid, one.alg) for one in enrolment.signatures] == [(kid, one) for one in algorithms]
@@ -140,7 +140,7 @@ class Fleet:
         ticket.used += 1
         self._register(kid, path, ENFORCED, algorithms)
         attributes = [(one.name, one.value) for one in enrolment.attributes]
-        self.agents[path] = Agent(path, bundle, attributes, event.producer, now)
+        self.agents[path] = Agent(path, key_list, attributes, event.producer, now)
         self.silence.hear(self.agents[path])
         return APPLIED
 

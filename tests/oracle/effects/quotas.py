@@ -4,7 +4,7 @@ NS_PER_MS = 1_000_000
 FREE_AT_MAX = (1 << 63) - 1
 
 
-def charge(state, event, facts, now: int) -> None:
+def charge(state, event, facts, size: int, now: int) -> None:
     """Charges an event to the first matching quota for its producer, and to the first for its tenant."""
     quotas = [(one, *entry) for one in state.policies.enabled(event.tenant) for entry in enumerate(one.quotas)]
     for per, kid in (("producer", event.producer), ("tenant", None)):
@@ -13,8 +13,8 @@ def charge(state, event, facts, now: int) -> None:
         if quota is None or (quota.events is None and quota.bytes is None):
             continue
         account = event.tenant, policy.id, position, kid
-        events, size = state.usage.get(account, (None, None))
-        state.usage[account] = _charged(events, quota.events, 1, now), _charged(size, quota.bytes, event.size, now)
+        events, meter = state.usage.get(account, (None, None))
+        state.usage[account] = _charged(events, quota.events, 1, now), _charged(meter, quota.bytes, size, now)
 
 
 def _charged(meter, rate, amount: int, now: int):

@@ -49,8 +49,9 @@ class Event:
     encrypted: bool
     payload: bytes
     algorithms: list
-    # The bytes of the signed event.
+    # The bytes of the event with its share of its bundle's signatures, and those of the whole signed event.
     size: int = 0
+    signed_size: int = 0
     title: str = ""
     labels: dict = field(default_factory=dict)
     device_id: str = ""
@@ -161,11 +162,12 @@ class State:
             return refused
         name = normalize(event.entity_kind, event.entity_value)
         facts = Facts(event, key, name)
-        if event.type.split(".")[0] not in RESERVED:
-            quotas.charge(self, event, facts, now)
-        if event.created_at_ms > now + self.parameters["ahead_ms"]:
-            return "event.dated_ahead"
-        refused = self._effect(event, key, name, facts, now)
+        is_ahead = event.created_at_ms > now + self.parameters["ahead_ms"]
+        refused = "event.dated_ahead" if is_ahead else self._effect(event, key, name, facts, now)
+        word = event.type.split(".")[0]
+        if word not in RESERVED:
+            repeats_signatures = refused is not None or word == "Evidence"
+            quotas.charge(self, event, facts, event.signed_size if repeats_signatures else event.size, now)
         if refused is not None:
             return refused
         return LATE if now - event.created_at_ms > self.parameters["max_age_ms"] else APPLIED

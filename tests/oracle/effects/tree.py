@@ -40,7 +40,7 @@ class Tree:
         self.height = self.audit_size = 0
 
     def begin_block(self, signatures: list) -> None:
-        """Goes to the next height, and adds the signatures of its items to the secret."""
+        """Goes to the next height, and adds the signatures and nonces of its items to the secret."""
         self.height += 1
         if signatures:
             self.secret = digest(b"cybermesh/secret/v1\0", self.secret, *signatures)

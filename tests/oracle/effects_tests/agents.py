@@ -1,7 +1,7 @@
 """Section "Agents": tickets, enrolments, acknowledgements and silence, and their comparison in a trace."""
 
 from cybermesh.agents import ENFORCED, ENROL, MEDIA_TYPE
-from cybermesh.keys import KeyBundle
+from cybermesh.keys import KeyList
 from cybermesh.messages import ENFORCEMENT, ENROLMENT, SIGNATURE
 from cybermesh.protobuf import encode
 from effects.fleet import Ticket
@@ -14,9 +14,9 @@ TICKET, PATH = bytes([77]) * 32, "acme/edge/a"
 QUIET = 10 * MINUTE
 
 
-def bundle(number: int) -> KeyBundle:
+def key_list(number: int) -> KeyList:
     """Returns the keys of an agent."""
-    return KeyBundle.of([(1, bytes([number]) * 32), (3, bytes([number]) * 1952)])
+    return KeyList.of([(1, bytes([number]) * 32), (3, bytes([number]) * 1952)])
 
 
 def fields(event_type: str, signer: bytes, path: str, payload: bytes) -> dict:
@@ -27,8 +27,8 @@ def fields(event_type: str, signer: bytes, path: str, payload: bytes) -> dict:
 
 def enrolment(path: str, number: int) -> dict:
     """Returns the fields of an enrolment."""
-    signatures = [SIGNATURE.new(kid=bundle(number).kid(), alg=algorithm) for algorithm in (1, 3)]
-    payload = ENROLMENT.new(bundle=bundle(number).encoded(), signatures=signatures)
+    signatures = [SIGNATURE.new(kid=key_list(number).kid(), alg=algorithm) for algorithm in (1, 3)]
+    payload = ENROLMENT.new(key_list=key_list(number).encoded(), signatures=signatures)
     return fields(ENROL, TICKET, path, encode(ENROLMENT, payload))
 
 
@@ -40,7 +40,7 @@ def enrol(fixture, path=PATH, number=1) -> str:
 def acknowledge(fixture, path=PATH, age_ms=0, **changed) -> str:
     """Sends an acknowledgement of the first agent."""
     payload = encode(ENFORCEMENT, ENFORCEMENT.new(**{"chain": CHAIN} | changed))
-    return fixture.submit("a1", created_at_ms=fixture.now - age_ms, **fields(ENFORCED, bundle(1).kid(), path, payload))
+    return fixture.submit("a1", created_at_ms=fixture.now - age_ms, **fields(ENFORCED, key_list(1).kid(), path, payload))
 
 
 def enrolled(count=2):
@@ -81,8 +81,8 @@ def only_agents_sign_the_events_of_agents():
 
 def a_removed_agent_frees_its_path_but_not_its_key():
     fixture = enrolled()
-    assert_equal(fixture.state.fleet.remove_agent(PATH, bundle(2).kid()), "governance.key_unknown")
-    assert_equal(fixture.state.fleet.remove_agent(PATH, bundle(1).kid()), None)
+    assert_equal(fixture.state.fleet.remove_agent(PATH, key_list(2).kid()), "governance.key_unknown")
+    assert_equal(fixture.state.fleet.remove_agent(PATH, key_list(1).kid()), None)
     assert_equal([acknowledge(fixture), enrol(fixture)], ["authn.deny.revoked", "agent.key"])
     assert_equal(enrol(fixture, PATH, 2), "agent.applied")
     fixture.state.fleet.withdraw_ticket(TICKET, True)

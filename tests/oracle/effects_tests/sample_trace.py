@@ -16,7 +16,8 @@ from .fixture import CHAIN, HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
 OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
 GRANT = {"role": "reader", "tenant": "acme", "clearance": 2, "layer": 0, "device": None, "expires_ms": T0}
-ATTRIBUTES = dict(size=99, title="", labels={}, device_id="", schema_version=1, layer=0, clearance=0, tlp=0)
+ATTRIBUTES = dict(title="", labels={}, device_id="", schema_version=1, layer=0, clearance=0, tlp=0)
+ATTRIBUTES |= dict(size=99, signed_size=199)
 
 
 def key_row(name: str, **changed) -> dict:

@@ -1,22 +1,24 @@
 //! The accounts that submit items: producers, a flooding producer, an operator, the administrator, a ticket and its agents.
 //!
-//! Items are signed in the production format. Each producer numbers its events without gaps, and resends the
-//! same bytes until the event has an outcome.
+//! Items are signed in the production format. Each producer numbers its events without gaps, and resends a
+//! bundle until its events have outcomes.
 
 use cybermesh_fixtures::agents::{enforcement, issue_ticket};
+use cybermesh_fixtures::events::nonce_of;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::{Item, ItemKind, Validator};
-use cybermesh_proto::event::{Demand, SignedEvent, event_signing_bytes};
+use cybermesh_proto::event::{BundleDraft, Demand, Nonce};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::keys::{Algorithm, KeyBundle};
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1 as pb;
 use cybermesh_proto::message::{Enrolment, RULE_REQUEST_TYPE, agent_event, signature_list};
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
-use cybermesh_proto::{ChainId, Height, domain::Domain};
+use cybermesh_proto::{ChainId, Height, ItemId, domain::Domain};
 use prost::Message as _;
 
 use crate::keys::{KeyPair, SignScheme};
@@ -32,12 +34,12 @@ const FLEET: &str = "acme/edge";
 /// The expiry height of transactions, which no run reaches.
 const VALID_HEIGHTS: u64 = 1_000_000;
 
-/// An account with its key bundle.
+/// An account with its key list.
 pub struct Account {
     tenant: &'static str,
     name: String,
     keys: Vec<KeyPair>,
-    bundle: KeyBundle,
+    key_list: KeyList,
 }
 
 /// All accounts of a run.
@@ -54,15 +56,15 @@ impl Account {
     fn new(scheme: &dyn SignScheme, name: &str, tenant: &'static str, algorithms: &[Algorithm]) -> Self {
         let keys: Vec<_> = algorithms.iter().map(|one| scheme.pair(name, *one)).collect();
         let public = keys.iter().map(|key| (key.algorithm, key.public.clone())).collect();
-        let bundle = KeyBundle::new(public).expect("keys of the right lengths");
-        Self { tenant, name: name.to_owned(), keys, bundle }
+        let key_list = KeyList::new(public).expect("keys of the right lengths");
+        Self { tenant, name: name.to_owned(), keys, key_list }
     }
 
     fn registered(&self, types: &str) -> RegisteredKey {
         let text = |text: &str| Text::new(text).expect("short");
         RegisteredKey {
             role: Role::Producer,
-            bundle: self.bundle.clone(),
+            key_list: self.key_list.clone(),
             tenant: text(self.tenant),
             subject: text(&self.name),
             types: List::new(vec![Text::new(types).expect("short")]).expect("one"),
@@ -74,28 +76,31 @@ impl Account {
 
     fn signatures(&self, message: &[u8]) -> Vec<pb::Signature> {
         let halves = self.keys.iter().map(|key| (key.algorithm, (key.sign)(message))).collect();
-        signature_list(self.bundle.kid(), halves)
+        signature_list(self.key_list.kid(), halves)
     }
 
-    fn event(&self, seq: u64, now_ms: u64, content: pb::Event) -> Item {
-        let event = pb::Event {
+    fn event(&self, seq: u64, now_ms: u64, content: pb::Event) -> pb::Event {
+        pb::Event {
             schema_version: 1,
             network: NETWORK.into(),
             tenant: self.tenant.into(),
-            producer: self.bundle.kid().0.as_bytes().to_vec(),
+            producer: self.key_list.kid().0.as_bytes().to_vec(),
             seq,
             created_at_ms: now_ms,
             confidence_bp: 8_000,
             content_sha256: sha256(&[&content.payload]).as_bytes().to_vec(),
             ..content
-        };
-        self.sign(&event)
+        }
     }
 
     fn sign(&self, event: &pb::Event) -> Item {
-        let event = event.encode_to_vec();
-        let signatures = self.signatures(&event_signing_bytes(&event));
-        ItemKind::Event.item(SignedEvent::assemble(event, signatures)).expect("the event fits into an item")
+        self.bundle([(event.encode_to_vec(), nonce_of(event))])
+    }
+
+    fn bundle(&self, events: impl IntoIterator<Item = (Vec<u8>, Nonce)>) -> Item {
+        let draft = BundleDraft::new(events);
+        let signatures = self.signatures(&draft.signing_bytes());
+        ItemKind::Event.item(draft.assemble(signatures)).expect("the bundle fits into an item")
     }
 }
 
@@ -126,19 +131,19 @@ impl Accounts {
         let mut keys: Vec<_> = self.producers.iter().map(|one| one.registered("*")).collect();
         keys.push(self.flooder.registered("*"));
         keys.push(self.operator.registered("Rule.*"));
-        keys.sort_by_key(|key| key.bundle.kid());
+        keys.sort_by_key(|key| key.key_list.kid());
         keys
     }
 
     /// The administrator's keys.
     #[must_use]
-    pub fn administrator(&self) -> &KeyBundle {
-        &self.administrator.bundle
+    pub fn administrator(&self) -> &KeyList {
+        &self.administrator.key_list
     }
 
     /// Builds a finding with `payload` bytes of payload. `seq` also selects the service and the severity.
     #[must_use]
-    pub fn finding(&self, producer: usize, seq: u64, now_ms: u64, payload: usize) -> Item {
+    pub fn finding(&self, producer: usize, seq: u64, now_ms: u64, payload: usize) -> pb::Event {
         let content = pb::Event {
             r#type: "Anomaly.Found.v1".into(),
             entity_kind: "service".into(),
@@ -149,6 +154,13 @@ impl Accounts {
             ..pb::Event::default()
         };
         self.producers[producer % PRODUCERS].event(seq, now_ms, content)
+    }
+
+    /// Signs consecutive findings of a producer, with new nonces.
+    #[must_use]
+    pub fn bundle(&self, producer: usize, findings: &[pb::Event], rng: &mut Rng) -> Item {
+        let events = findings.iter().map(|finding| (finding.encode_to_vec(), rng.array()));
+        self.producers[producer % PRODUCERS].bundle(events)
     }
 
     /// Builds a large, low-severity event of the flooding producer.
@@ -163,7 +175,7 @@ impl Accounts {
             payload: vec![0; 600].into(),
             ..pb::Event::default()
         };
-        self.flooder.event(seq, now_ms, content)
+        self.flooder.sign(&self.flooder.event(seq, now_ms, content))
     }
 
     /// Builds a request for a rule that expires after `ttl_ms`, which creates a due time.
@@ -179,21 +191,21 @@ impl Accounts {
             payload: request.encode_to_vec().into(),
             ..pb::Event::default()
         };
-        self.operator.event(seq, now_ms, content)
+        self.operator.sign(&self.operator.event(seq, now_ms, content))
     }
 
     /// Builds the action that issues the ticket of all agents.
     #[must_use]
     pub fn issue_ticket(&self) -> Action {
-        issue_ticket(&self.ticket.bundle, FLEET, AGENTS as u32, 1 << 52, true)
+        issue_ticket(&self.ticket.key_list, FLEET, AGENTS as u32, 1 << 52, true)
     }
 
     /// Builds the enrolment of an agent.
     #[must_use]
     pub fn enrolment(&self, chain: ChainId, number: usize, now_ms: u64) -> Item {
-        let (agent, ticket) = (&self.agents[number], self.ticket.bundle.kid());
+        let (agent, ticket) = (&self.agents[number], self.ticket.key_list.kid());
         let payload = pb::Enrolment {
-            bundle: encode_canonical(&agent.bundle),
+            key_list: encode_canonical(&agent.key_list),
             attributes: Vec::new(),
             signatures: agent.signatures(&Enrolment::signing_bytes(chain, ticket, &agent.name)),
         };
@@ -212,7 +224,7 @@ impl Accounts {
     pub fn acknowledgement(&self, chain: ChainId, number: usize, height: Height, now_ms: u64) -> Item {
         let agent = &self.agents[number];
         let payload = enforcement(height).to_message(chain).encode_to_vec();
-        agent.sign(&agent_event(AGENT_ENFORCED, NETWORK, agent.bundle.kid(), &agent.name, now_ms, payload))
+        agent.sign(&agent_event(AGENT_ENFORCED, NETWORK, agent.key_list.kid(), &agent.name, now_ms, payload))
     }
 
     /// Builds a governance transaction signed by the administrator.
@@ -229,6 +241,15 @@ impl Accounts {
         let signatures = self.administrator.signatures(&pae(Domain::GOVERNANCE, &transaction));
         let signed = control::SignedGovernance { transaction, signatures };
         ItemKind::Governance.item(signed.encode_to_vec()).expect("the transaction fits into an item")
+    }
+}
+
+/// Returns the IDs of the events of a bundle, or the ID of another item.
+#[must_use]
+pub fn transaction_ids(item: &Item) -> Vec<ItemId> {
+    match item.bundle() {
+        Some(bundle) => bundle.events().iter().map(|event| event.id()).collect(),
+        None => vec![item.identity().expect("clients build valid items")],
     }
 }
 

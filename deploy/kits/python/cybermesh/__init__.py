@@ -7,7 +7,7 @@ The names in `__all__` are the public, typed interface. The modules below them a
 
 - `cbor`, `protobuf` and `schema` implement the encodings, and `wire_types` lists the messages.
 - `hashes`, `ed25519`, `mldsa`, `keys` and `key_file` implement the cryptography.
-- `event`, `certificates`, `genesis`, `access`, `agents`, `receipt` and `records` verify messages.
+- `bundle`, `event`, `certificates`, `genesis`, `access`, `agents`, `receipt` and `records` verify messages.
 - `kafka`, `rules`, `streams` and `tokens` connect to a cluster.
 """
 

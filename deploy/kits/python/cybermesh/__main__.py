@@ -10,12 +10,13 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+from .bundle import Bundle, sign_bundle
 from .epochs import EpochMemory, read_memory
-from .event import SignedEvent, sign_event
+from .event import SignedEvent
 from .event_json import event_from_json
 from .hashes import from_hex
 from .key_file import open_key_file, read_passphrase, read_public_file
-from .limits import EVENT_BYTES_MAX, GENESIS_BYTES_MAX, RECEIPT_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX
+from .limits import BUNDLE_BYTES_MAX, GENESIS_BYTES_MAX, RECEIPT_BYTES_MAX
 from .receipt import VerifiedReceipt, verify_receipt
 from .refusal import Refusal
 from .saved import check_segments
@@ -59,7 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     one.add_argument("--event", required=True, metavar="JSON", help="file with the event as JSON")
     one.add_argument("--out", required=True, metavar="FILE", help="output file for the signed event")
     one.set_defaults(run=_sign_event)
-    one = commands.add_parser("verify-event", help="check a signed event against its producer's public keys")
+    one = commands.add_parser("verify-event", help="check a bundle or a signed event against its producer's keys")
     one.add_argument("file", metavar="FILE")
     one.add_argument("--key", required=True, metavar="PUB.json", help="public keys of the producer")
     one.set_defaults(run=_verify_event)
@@ -132,33 +133,46 @@ def _describe(verified: VerifiedReceipt) -> str:
         f"at height {verified.height}, position {verified.index}, time_us {verified.time_us}, epoch {verified.epoch}"
     )
     by = f"certified at height {verified.certified_height} of epoch {verified.certified_epoch}"
-    return f"{status}: {what} {where}; {by}; producer: {verified.producer}"
+    payload = "; the payload is left out" if verified.payload_left_out else ""
+    return f"{status}: {what} {where}; {by}; producer: {verified.producer}{payload}"
 
 
 def _sign_event(options) -> int:
     keys = open_key_file(options.key, read_passphrase(options.passphrase_file))
     with open(options.event, encoding="utf-8") as file:
-        event = event_from_json(file.read(), keys.bundle.kid())
-    data = sign_event(event, keys)
+        event = event_from_json(file.read(), keys.key_list.kid())
+    data = sign_bundle([event], keys)
+    signed_id = Bundle.decode(data).id()
     with open(options.out, "wb") as file:
         file.write(data)
-    print(f"signed: event {SignedEvent.decode(data).id().hex()} by {keys.bundle.kid().hex()}")
+    print(f"signed: event {signed_id.hex()} by {keys.key_list.kid().hex()}")
     return OK
 
 
 def _verify_event(options) -> int:
-    data = _read(options.file, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX)
-    bundle = read_public_file(options.key)
+    data = _read(options.file, BUNDLE_BYTES_MAX)
+    key_list = read_public_file(options.key)
     try:
-        signed = SignedEvent.decode(data)
-        signed.verify(bundle)
+        events = _decode_events(data)
+        events[0].seal.verify(key_list)
     except Refusal as refusal:
         print(f"not verified: {refusal}")
         return NOT_VERIFIED
-    hops = len(signed.event.custody)
-    custody = f"; {hops} custody hops not checked" if hops else ""
-    print(f"verified: event {signed.id().hex()} by {bundle.kid().hex()}{custody}")
+    for signed in events:
+        hops = len(signed.event.custody)
+        custody = f"; {hops} custody hops not checked" if hops else ""
+        print(f"verified: event {signed.id().hex()} by {key_list.kid().hex()}{custody}")
     return OK
+
+
+def _decode_events(data: bytes) -> list:
+    """Decodes a bundle, or one signed event of a larger bundle."""
+    try:
+        return Bundle.decode(data).events
+    except Refusal as refusal:
+        if refusal.code != "event.malformed" or refusal.event is not None:
+            raise
+        return [SignedEvent.decode(data)]
 
 
 def _hash(text: str) -> bytes:

@@ -6,15 +6,14 @@ checks no ticket, no time and no node's name.
 
 from . import hashes
 from .access import is_agent_path, is_short_name, tenant_of
-from .event_rules import kind_is_valid
-from .keys import KeyBundle
+from .event_rules import ENFORCED, ENROL, kind_is_valid
+from .keys import KeyList
 from .limits import AGENT_EVENT_BYTES_MAX, NUMBER_MAX
 from .messages import AGENT_LOGIN, ENFORCEMENT, ENROLMENT, decode_strict, name_is_valid, value_is_valid
 from .schema import ascending, decode_canonical
-from .signatures import check_by_bundle
+from .signatures import check_by_keys
 from .transactions import check_rules, decodes
 
-ENROL, ENFORCED = "Agent.Enrol.v1", "Agent.Enforced.v1"
 MEDIA_TYPE = "application/vnd.cybermesh.agent.v1+protobuf"
 REQUEST = "agent.request"
 WORD_BYTES_MAX, REASON_BYTES_MAX = 32, 128
@@ -30,20 +29,20 @@ def read_payload(event):
     return payload
 
 
-def verify_enrolment(event, enrolment, chain: bytes) -> KeyBundle:
+def verify_enrolment(event, enrolment, chain: bytes) -> KeyList:
     """Verifies that the agent has asked for this path with this ticket, and returns the agent's keys."""
-    bundle = decode_canonical(KeyBundle, enrolment.bundle)
+    key_list = decode_canonical(KeyList, enrolment.key_list)
     body = chain + event.producer + event.entity_value.encode()
-    check_by_bundle(bundle, enrolment.signatures, hashes.pae(hashes.AGENT_ENROLMENT, body))
-    return bundle
+    check_by_keys(key_list, enrolment.signatures, hashes.pae(hashes.AGENT_ENROLMENT, body))
+    return key_list
 
 
-def verify_login(data: bytes, chain: bytes, bundle: KeyBundle):
+def verify_login(data: bytes, chain: bytes, key_list: KeyList):
     """Decodes an `AgentLogin`, and verifies it with the agent's keys."""
     login = decode_strict(AGENT_LOGIN, data, AGENT_EVENT_BYTES_MAX, REQUEST, REQUEST)
     check_rules(REQUEST, _login_rules(login))
     body = chain + login.at_ms.to_bytes(8, "big") + f"{login.node}\0{login.path}".encode()
-    check_by_bundle(bundle, login.signatures, hashes.pae(hashes.AGENT_LOGIN, body))
+    check_by_keys(key_list, login.signatures, hashes.pae(hashes.AGENT_LOGIN, body))
     return login
 
 
@@ -57,7 +56,7 @@ def _event_rules(event):
 
 def _enrolment_rules(enrolment):
     names = [attribute.name for attribute in enrolment.attributes]
-    yield "bundle", decodes(KeyBundle, enrolment.bundle)
+    yield "key_list", decodes(KeyList, enrolment.key_list)
     yield "attributes", len(names) <= ATTRIBUTES_MAX and ascending(names) and all(map(_is_word, names))
     yield "attributes", all(value_is_valid(attribute.value) for attribute in enrolment.attributes)
 

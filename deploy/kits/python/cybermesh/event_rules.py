@@ -18,6 +18,8 @@ MEDIA_TYPE_MAX = 128
 TRACEPARENT_BYTES = 55
 WRAPPED_KEY_MAX = 2048
 TLP = range(6)
+# The two types of the events of agents.
+ENROL, ENFORCED = "Agent.Enrol.v1", "Agent.Enforced.v1"
 
 # The patterns use `\Z` because `$` allows a trailing newline, and `[0-9]` because `\d` matches non-ASCII digits.
 EVENT_TYPE = re.compile(r"[A-Z][A-Za-z0-9]*\.[A-Z][A-Za-z0-9]*\.v[1-9][0-9]{0,4}\Z")

@@ -10,7 +10,7 @@ from .access import FirstPrincipal, is_tenant
 from .certificates import Committee
 from .consensus import Decision, ValidatorSet
 from .event_rules import is_type_pattern, kind_is_valid
-from .keys import ED25519, KeyBundle
+from .keys import ED25519, KeyList
 from .limits import (
     ADMINISTRATORS_MAX,
     BATCH_BYTES_MAX,
@@ -49,7 +49,7 @@ from .schema import (
 )
 
 ROLE_PRODUCER, ROLE_SERVICE, ROLE_AGENT = 1, 2, 3
-DEMAND_WHOLE_BUNDLE, DEMAND_ED25519 = 1, 2
+DEMAND_ALL_KEYS, DEMAND_ED25519 = 1, 2
 # The reach of a key is the sum of its rights.
 DENIES_ALONE, REQUESTS_FOR_ALL_TENANTS = 1, 2
 
@@ -79,7 +79,7 @@ TOPICS = {
 class AdministratorSet(Record):
     """The administrators, and the number of signatures that a governance transaction needs."""
 
-    FIELDS = {"threshold": U8, "keys": ListOf(KeyBundle, ADMINISTRATORS_MAX)}
+    FIELDS = {"threshold": U8, "keys": ListOf(KeyList, ADMINISTRATORS_MAX)}
 
     def check(self) -> None:
         count = len(self.keys)
@@ -88,12 +88,12 @@ class AdministratorSet(Record):
             "genesis.administrators",
             f"{self.threshold} of {count} administrators",
         )
-        for bundle in self.keys:
-            bundle.check_shape()
-            # Each bundle has exactly two keys, so that all administrators' signatures fit in one transaction.
-            hybrid = len(bundle.content) == 2 and bundle.key(ED25519) is not None
+        for key_list in self.keys:
+            key_list.check_shape()
+            # Each key list has exactly two keys, so that all administrators' signatures fit in one transaction.
+            hybrid = len(key_list.content) == 2 and key_list.key(ED25519) is not None
             ensure(hybrid, "genesis.administrators", "an administrator without exactly one post-quantum key")
-            bundle.check_for_registration()
+            key_list.check_for_registration()
 
 
 class Limits(Record):
@@ -147,18 +147,18 @@ class RegisteredKey(Record):
 
     FIELDS = {
         "role": Choice(ROLE_PRODUCER, ROLE_SERVICE, ROLE_AGENT),
-        "bundle": KeyBundle,
+        "key_list": KeyList,
         "tenant": Text(NAME_BYTES_MAX),
         "subject": Text(NAME_BYTES_MAX),
         "types": ListOf(Text(EVENT_TEXT_MAX), KEY_TYPES_MAX),
-        "demand": Choice(DEMAND_WHOLE_BUNDLE, DEMAND_ED25519),
+        "demand": Choice(DEMAND_ALL_KEYS, DEMAND_ED25519),
         "standing_bp": U16,
         "reach": Choice(*range(DENIES_ALONE + REQUESTS_FOR_ALL_TENANTS + 1)),
     }
 
     def check(self) -> None:
         code, producer = "genesis.registry", self.role == ROLE_PRODUCER
-        self.bundle.check_shape()
+        self.key_list.check_shape()
         ensure(bool(self.subject), code, "a key without a subject")
         ensure(is_tenant(self.tenant), code, "a key of an invalid tenant")
         ensure(all(map(is_type_pattern, self.types)), code, "an invalid event type pattern")
@@ -166,9 +166,9 @@ class RegisteredKey(Record):
         ensure(not producer or bool(self.types), code, "a producer without event types")
         ensure(self.standing_bp <= STANDING_MAX, code, "a standing above 10,000 basis points")
         exempt = producer and self.demand == DEMAND_ED25519
-        hybrid = exempt or self.bundle.has_post_quantum()
-        ensure(hybrid, code, "a bundle lacks the required post-quantum key")
-        self.bundle.check_for_registration()
+        hybrid = exempt or self.key_list.has_post_quantum()
+        ensure(hybrid, code, "a key list lacks the required post-quantum key")
+        self.key_list.check_for_registration()
 
 
 class Genesis(Record):
@@ -230,7 +230,7 @@ class Genesis(Record):
         ensure(self.protocol_version > 0, "genesis.field", "protocol version 0")
         self.validators.check(self.scheme)
         self.administrators.check()
-        kids = [key.bundle.kid() for key in self.registry]
+        kids = [key.key_list.kid() for key in self.registry]
         ensure(ascending(kids), "genesis.registry", "keys are not strictly ascending by kid")
         for key in self.registry:
             key.check()
@@ -252,8 +252,8 @@ class Genesis(Record):
 
     def _check_keys_distinct(self) -> None:
         # A duplicate key would let one role sign for another.
-        bundles = [*self.administrators.keys, *(key.bundle for key in self.registry)]
-        keys = self.validators.all_keys() + [one.key for bundle in bundles for one in bundle.content]
+        key_lists = [*self.administrators.keys, *(key.key_list for key in self.registry)]
+        keys = self.validators.all_keys() + [one.key for key_list in key_lists for one in key_list.content]
         ensure(len(set(keys)) == len(keys), "key.duplicate", "duplicate key in the genesis")
 
     def _check_topics(self) -> None:

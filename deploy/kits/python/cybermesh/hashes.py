@@ -8,7 +8,9 @@ import hashlib
 
 ZERO = bytes(32)
 
-EVENT = "cybermesh/event/v1"
+BUNDLE = "cybermesh/bundle/v1"
+BUNDLE_ID = "cybermesh/bundle-id/v1"
+SEAL = "cybermesh/seal/v1"
 EVENT_ID = "cybermesh/event-id/v1"
 SECRET = "cybermesh/secret/v1"
 NONCE = "cybermesh/nonce/v1"

@@ -13,10 +13,10 @@ from .transactions import SignedGovernance, SignedRedrive
 
 
 def identity(item: Item) -> bytes:
-    """Decodes an item and returns its identity."""
+    """Decodes the item of a transaction leaf and returns its identity."""
     kind, data = item.content
     if kind == EVENT:
-        return SignedEvent.decode(data).id()
+        return SignedEvent.decode(data, in_leaf=True).id()
     if kind == GOVERNANCE:
         return SignedGovernance(data).id()
     if kind == REDRIVE:

@@ -1,22 +1,29 @@
 """Produces signed events and consumes verified records with `confluent-kafka`.
 
-`SignedProducer` numbers, signs and sends events. `follow` verifies the records of `control.*`. `settings` is the
-client configuration, such as `{"bootstrap.servers": "broker:9092"}` plus any credentials. Both need the extra
+`SignedProducer` numbers, bundles, signs and sends events. `follow` verifies the records of `control.*`. `settings` is
+the client configuration, such as `{"bootstrap.servers": "broker:9092"}` plus any credentials. Both need the extra
 `kafka` of the package.
 """
 
 import json
 import subprocess
+import threading
 import time
 import zlib
+from collections import deque, namedtuple
 from collections.abc import Callable, Generator, Iterable, Mapping
+from concurrent.futures import Future
+from itertools import groupby
 
-from .event import SignedEvent, sign_event
+from .bundle import Bundle, sign_bundle
+from .event import decode_event, event_id
 from .event_json import event_from_fields
-from .event_rules import check_fields
 from .keyring import KeySet
+from .limits import BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX, EVENT_BYTES_MAX, NUMBER_MAX, SIGNED_EVENT_OVERHEAD_MAX
+from .messages import EVENT
+from .protobuf import encode
 from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, REPEATED, RecordResult, RecordVerifier
-from .refusal import Refusal
+from .refusal import Refusal, ensure
 from .seqs import Seqs
 
 # The timeout of broker requests.
@@ -27,6 +34,14 @@ LATE_S = 5
 # A lying bridge can write a record just before its commits record. The other bridges may accept that copy and write no
 # other, so a consumer waits this long for a proof.
 PROOF_WAIT_S = 1
+# A busy producer gathers events for this long.
+GATHER_S = 0.005
+# The events of a bundle. The remainder holds the signatures, the nonces and the framing.
+GATHER_BYTES_MAX = BUNDLE_BYTES_SAFE - SIGNED_EVENT_OVERHEAD_MAX
+# The severities of the critical lane.
+CRITICAL = (5, 6)
+
+_Gathered = namedtuple("_Gathered", "event size cursor future")
 
 
 def highest_of_cluster(kid: bytes, stream: int) -> int:
@@ -39,7 +54,10 @@ def highest_of_cluster(kid: bytes, stream: int) -> int:
 
 
 class SignedProducer:
-    """Sends signed events to one topic. Each partition has its own stream, which preserves the order.
+    """Sends events in signed bundles to one topic. Each partition has its own stream, which preserves the order.
+
+    An idle producer sends an event at once. While bundles are in flight, the producer gathers events for at most 5 ms,
+    or until a critical event arrives. `event_bytes` is the limit of the chain's genesis. Several threads may send.
 
     A stream may be missing from `seqs` because the producer is new or the file was lost. The stream then resumes
     above both the cluster's highest number (`highest`) and the highest number in the partition.
@@ -52,61 +70,117 @@ class SignedProducer:
         keys: KeySet,
         seqs: Seqs,
         highest: Callable[[bytes, int], int] = highest_of_cluster,
+        event_bytes: int = EVENT_BYTES_MAX,
     ):
         import confluent_kafka
 
         self.client, self.settings = confluent_kafka, settings
         self.topic, self.keys, self.seqs, self.highest = topic, keys, seqs, highest
-        self.kid, self.failed = keys.bundle.kid(), []
+        self.kid, self.event_bytes = keys.key_list.kid(), event_bytes
+        self.lock, self.gathered, self.timer, self.due = threading.RLock(), [], None, 0.0
+        self.delivered, self.failed = deque(), deque(seqs.unsent(self.kid, topic))
         # The client is public for use in transactions. Nodes also execute events of aborted transactions.
-        self.kafka = confluent_kafka.Producer({"enable.idempotence": True, **settings})
+        self.kafka = confluent_kafka.Producer({"enable.idempotence": True, "linger.ms": 0, **settings})
         self.partitions = len(self.kafka.list_topics(topic, WAIT_S).topics[topic].partitions)
         if not self.partitions:
             raise OSError(f"the broker has no topic {topic}")
+        self._resend()
 
-    def send(self, event: Mapping[str, object], headers: list[tuple[str, bytes]] | None = None) -> bytes:
-        """Signs and sends an event with the field names of `event.proto`; numbers and time are filled in."""
-        entity = event["entity_value"].encode("utf-8")
-        partition = zlib.crc32(entity) % self.partitions
-        own = {"schema_version": 1, "created_at_ms": time.time_ns() // 1_000_000, **event}
-        own |= {"stream": partition, "seq": 1}
-        # An invalid field must not use a number: the chain would report a gap.
-        check_fields(event_from_fields(own, self.kid))
-        own["seq"] = self._next(partition)
-        signed = sign_event(event_from_fields(own, self.kid), self.keys)
-        self._produce(partition, entity, signed, headers)
-        return signed
+    def send(self, event: Mapping[str, object], cursor: int | None = None) -> Future[bytes]:
+        """Sends an event with the field names of `event.proto`; numbers and time are filled in.
+
+        The future yields the event's id once its bundle is on disk. From then on a crash cannot lose the event.
+        `cursor` is the event's position in the caller's input, and is stored together with the bundle.
+        """
+        stream = zlib.crc32(event["entity_value"].encode("utf-8")) % self.partitions
+        # An invalid event must not use a number, and must not cause the refusal of its neighbours.
+        draft = event_from_fields({**event, "producer": self.kid.hex(), "stream": stream, "seq": NUMBER_MAX}, self.kid)
+        encoded = encode(EVENT, draft)
+        ensure(len(encoded) <= self.event_bytes, "event.too_large", f"an event has at most {self.event_bytes} bytes")
+        entry = _Gathered(decode_event(encoded), len(encoded), cursor, Future())
+        entry.future.set_running_or_notify_cancel()
+        with self.lock:
+            if not self.seqs.has(self.kid, stream):
+                self.seqs.begin(self.kid, stream, max(self.highest(self.kid, stream), self._tail(stream)))
+            if sum(other.size for other in self.gathered) + entry.size > GATHER_BYTES_MAX:
+                self._close()
+            self.kafka.poll(0)
+            is_due = time.monotonic() >= self.due if self.gathered else len(self.kafka) == 0
+            if is_due or draft.severity_id in CRITICAL or len(self.gathered) + 1 == BUNDLE_EVENTS_MAX:
+                self._close(entry)
+            else:
+                self._gather(entry)
+        return entry.future
+
+    def cursor(self) -> int:
+        """Returns the cursor of the newest event on disk, or 0. After a crash, the caller resumes its input there."""
+        with self.lock:
+            return self.seqs.cursor(self.kid, self.topic)
 
     def flush(self, seconds: float = WAIT_S) -> int:
-        """Resends failed events, waits for delivery and returns the number of undelivered events."""
-        failed, self.failed = self.failed, []
-        for event in failed:
-            self._produce(*event)
-        return self.kafka.flush(seconds) + len(self.failed)
+        """Sends gathered events and failed bundles, waits for delivery, and returns the number of undelivered bundles."""
+        with self.lock:
+            self._resend()
+            self._close()
+            undelivered = self.kafka.flush(seconds) + len(self.failed)
+            self._close()
+            return undelivered
 
-    def _produce(self, *event) -> None:
-        partition, key, value, headers = event
+    def _gather(self, entry: _Gathered) -> None:
+        if not self.gathered:
+            self.due, self.timer = time.monotonic() + GATHER_S, threading.Timer(GATHER_S, self._close_when_due)
+            self.timer.start()
+        self.gathered.append(entry)
 
-        def delivered(error, _message):
-            if error is not None:
-                self.failed.append(event)
+    def _close_when_due(self) -> None:
+        with self.lock:
+            # Another call may have closed these events while the timer waited for the lock.
+            if self.timer is threading.current_thread():
+                self._close()
+
+    def _close(self, *last: _Gathered) -> None:
+        """Stores the gathered events as bundles with one sync, and sends them. After an error they stay gathered."""
+        entries = [*self.gathered, *last]
+        cursors = [entry.cursor for entry in entries if entry.cursor is not None]
+        events = sorted((entry.event for entry in entries), key=lambda event: event.stream)
+        with self.seqs.file:
+            while self.delivered:
+                self.seqs.forget(self.delivered.popleft())
+            bundles = [self._store(list(run)) for _, run in groupby(events, _bundle_key)]
+            if cursors:
+                self.seqs.set_cursor(self.kid, self.topic, cursors[-1])
+        self.gathered, self.timer = [], None
+        for bundle in bundles:
+            self._produce(bundle)
+        for entry in entries:
+            entry.future.set_result(event_id(entry.event))
+
+    def _store(self, events: list) -> tuple:
+        stream = events[0].stream
+        for seq, event in enumerate(events, self.seqs.spend(self.kid, stream, len(events))):
+            event.seq = seq
+        return self.seqs.keep(self.kid, self.topic, stream, sign_bundle(events, self.keys))
+
+    def _resend(self) -> None:
+        for _ in range(len(self.failed)):
+            self._produce(self.failed.popleft())
+
+    def _produce(self, bundle: tuple) -> None:
+        row_id, partition, value = bundle
+
+        def on_delivery(error, _message):
+            if error is None:
+                self.delivered.append(row_id)
+            else:
+                self.failed.append(bundle)
 
         while True:
             try:
-                self.kafka.produce(
-                    self.topic, value, key, partition, on_delivery=delivered, headers=headers or []
-                )
-                self.kafka.poll(0)
-                return
+                return self.kafka.produce(self.topic, value, partition=partition, on_delivery=on_delivery)
             except BufferError:  # The client's queue is full.
                 self.kafka.poll(1)
-
-    def _next(self, stream: int) -> int:
-        seq = self.seqs.next(self.kid, stream)
-        while seq is None:
-            self.seqs.begin(self.kid, stream, max(self.highest(self.kid, stream), self._tail(stream)))
-            seq = self.seqs.next(self.kid, stream)
-        return seq
+            except self.client.KafkaException as error:  # For example, no transaction is open.
+                return on_delivery(error, None)
 
     def _tail(self, partition: int) -> int:
         """Returns this producer's highest sequence number in a partition, scanning backwards from the end."""
@@ -130,16 +204,26 @@ class SignedProducer:
         claimed = []
         for value in values:
             try:
-                claimed.append(SignedEvent.decode(value))
+                claimed.append(Bundle.decode(value).events[-1])
             except Refusal:
                 continue
         for signed in sorted(claimed, key=lambda one: one.event.seq, reverse=True):
             try:
-                signed.verify(self.keys.bundle)
+                signed.seal.verify(self.keys.key_list)
                 return signed.event.seq
             except Refusal:
                 continue
         return 0
+
+
+def _bundle_key(event):
+    """Events with equal keys may share a bundle.
+
+    A node refuses a bundle whole, and no answer reaches a producer on Kafka. So a type that the key may lack, and a chain of
+    custody that may be invalid, stay apart from other events. The event of an agent must be alone.
+    """
+    is_alone = event.custody or event.type.startswith("Agent.")
+    return event.stream, event.network, event.tenant, event.type, id(event) if is_alone else None
 
 
 def _reader(client, settings: dict, isolation: str):

@@ -27,7 +27,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from . import hashes, mldsa
 from .keyring import ROLES, USES, KeySet, PrivateKey, from_seeds, uses
-from .keys import ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87, NAMES, KeyBundle
+from .keys import ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87, NAMES, KeyList
 from .refusal import Refusal, ensure
 
 FORMAT = "key_file.format"
@@ -83,7 +83,7 @@ def parse_private(text: str, passphrase: str | None = None) -> KeySet:
         checksum(role, keys).hex() == stored.lower(), FORMAT, "role, uses or keys do not match the checksum"
     )
     found = KeySet(role, keys)
-    ensure(found.bundle.kid().hex() == kid.lower(), FORMAT, "the keys do not match the header")
+    ensure(found.key_list.kid().hex() == kid.lower(), FORMAT, "the keys do not match the header")
     return found
 
 
@@ -112,8 +112,8 @@ def checksum(role: str, keys) -> bytes:
     return hashes.sha256(data)
 
 
-def read_public_file(path: str) -> KeyBundle:
-    """The bundle of a public key file (JSON): the keys that sign, with the kid that the file states."""
+def read_public_file(path: str) -> KeyList:
+    """The key list of a public key file (JSON): the keys that sign, with the kid that the file states."""
     try:
         with open(path, "rb") as file:
             content = json.loads(_text(file.read(FILE_BYTES_MAX + 1)))
@@ -130,9 +130,9 @@ def read_public_file(path: str) -> KeyBundle:
         stated = content["kid"]
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise Refusal(FORMAT, f"invalid public key file: {error}") from None
-    bundle = KeyBundle.of(signing)
-    ensure(bundle.kid().hex() == stated, FORMAT, "the kid does not match the keys")
-    return bundle
+    key_list = KeyList.of(signing)
+    ensure(key_list.kid().hex() == stated, FORMAT, "the kid does not match the keys")
+    return key_list
 
 
 def _text(data: bytes) -> str:

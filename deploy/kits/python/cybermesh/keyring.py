@@ -1,6 +1,6 @@
 """Private signing keys, derived from 32-byte seeds. The kit never writes or prints these keys.
 
-A key set signs with every key of its bundle, in algorithm order. Checkpoint and network keys are loaded but not used
+A key set signs with every key of its key list, in algorithm order. Checkpoint and network keys are loaded but not used
 for signing.
 """
 
@@ -9,7 +9,7 @@ import os
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from . import mldsa
-from .keys import ED25519, ML_DSA_44, ML_DSA_65, KeyBundle
+from .keys import ED25519, ML_DSA_44, ML_DSA_65, KeyList
 from .refusal import ensure
 
 ROLES = ("producer", "service", "forwarder", "agent", "administrator", "validator")
@@ -53,10 +53,10 @@ class KeySet:
         fits = any(found == uses(role, level) for level in mldsa.LEVELS)
         ensure(fits, "key_file.format", f"not the keys of a {role}")
         self.signing = [key for use, key in self.keys if use == "sign"]
-        self.bundle = KeyBundle.of([(key.algorithm, key.public()) for key in self.signing])
+        self.key_list = KeyList.of([(key.algorithm, key.public()) for key in self.signing])
 
     def sign(self, message: bytes):
-        """One (algorithm, signature) pair for each key of the bundle."""
+        """One (algorithm, signature) pair for each key of the key list."""
         return [(key.algorithm, key.sign(message)) for key in self.signing]
 
 

@@ -1,9 +1,9 @@
-"""Public keys, key bundles and key ids.
+"""Public keys, key lists and key ids.
 
-A bundle is `[[algorithm, key], …]`, strictly ascending by algorithm. The key id (kid) is the tagged hash of the
-bundle, so no key of a hybrid bundle can be swapped.
+A key list is `[[algorithm, key], …]`, strictly ascending by algorithm. The key id (kid) is the tagged hash of the
+key list, so no key of a hybrid key list can be swapped.
 
-The refusal codes are `key.bundle` (empty, unsorted, or registered without Ed25519), `key.length` and `key.weak`.
+The refusal codes are `key.list` (empty, unsorted, or registered without Ed25519), `key.length` and `key.weak`.
 """
 
 from . import ed25519, hashes, mldsa
@@ -22,38 +22,38 @@ SCHEME_ED25519, SCHEME_HYBRID = 1, 2
 SCHEME_BYTES = {SCHEME_ED25519: 64, SCHEME_HYBRID: 64 + 3309}
 
 
-class BundleKey(Record):
-    """One public key of a bundle."""
+class ListedKey(Record):
+    """One public key of a key list."""
 
     FIELDS = {"algorithm": Choice(*NAMES), "key": Blob(max(KEY_BYTES.values()))}
 
 
-class KeyBundle(Newtype):
+class KeyList(Newtype):
     """The public keys of one signer."""
 
-    NAME = "key bundle"
+    NAME = "key list"
     BYTES_MAX = 16 * KIB
-    KIND = ListOf(BundleKey, SIGNATURES_MAX)
+    KIND = ListOf(ListedKey, SIGNATURES_MAX)
 
     @classmethod
     def of(cls, keys):
-        """Builds and validates a bundle from (algorithm, key) pairs."""
-        bundle = cls([BundleKey(algorithm=algorithm, key=key) for algorithm, key in keys])
-        ensure(len(bundle.content) <= SIGNATURES_MAX, "key.bundle", "too many keys")
-        bundle.check_shape()
-        return bundle
+        """Builds and validates a key list from (algorithm, key) pairs."""
+        key_list = cls([ListedKey(algorithm=algorithm, key=key) for algorithm, key in keys])
+        ensure(len(key_list.content) <= SIGNATURES_MAX, "key.list", "too many keys")
+        key_list.check_shape()
+        return key_list
 
     def check_shape(self) -> None:
-        ensure(bool(self.content), "key.bundle", "a bundle without keys")
-        ensure(ascending(self.algorithms()), "key.bundle", "algorithms are not strictly ascending")
+        ensure(bool(self.content), "key.list", "a key list without keys")
+        ensure(ascending(self.algorithms()), "key.list", "algorithms are not strictly ascending")
         right = all(len(one.key) == KEY_BYTES[one.algorithm] for one in self.content)
         ensure(right, "key.length", "a key of the wrong length")
 
     def check_for_registration(self) -> None:
-        """Refuses a bundle without an Ed25519 key, or with a weak key whose signatures can be forged."""
+        """Refuses a key list without an Ed25519 key, or with a weak key whose signatures can be forged."""
         key = self.key(ED25519)
         if key is None:
-            raise Refusal("key.bundle", "a bundle without an Ed25519 key")
+            raise Refusal("key.list", "a key list without an Ed25519 key")
         ensure(len(key) == KEY_BYTES[ED25519], "key.length", "an Ed25519 key of the wrong length")
         check_ed25519_key(key)
         for one in self.content[1:]:
@@ -64,7 +64,7 @@ class KeyBundle(Newtype):
         return hashes.tagged(hashes.KID, self.encoded())
 
     def algorithms(self):
-        """Returns the bundle's algorithms in order."""
+        """Returns the key list's algorithms in order."""
         return [one.algorithm for one in self.content]
 
     def key(self, algorithm: int):
@@ -72,7 +72,7 @@ class KeyBundle(Newtype):
         return next((one.key for one in self.content if one.algorithm == algorithm), None)
 
     def has_post_quantum(self) -> bool:
-        """Returns whether the bundle has an ML-DSA key."""
+        """Returns whether the key list has an ML-DSA key."""
         return any(algorithm != ED25519 for algorithm in self.algorithms())
 
 

@@ -79,17 +79,28 @@ EVENT = Message(
     Field(25, "title", STRING),
 )
 
+BUNDLE = Message(
+    "Bundle",
+    Field(1, "events", BYTES, repeated=True),
+    Field(2, "signatures", MESSAGE, SIGNATURE, repeated=True),
+    Field(3, "nonces", BYTES),
+)
+
 SIGNED_EVENT = Message(
     "SignedEvent",
     Field(1, "event", BYTES),
     Field(2, "signatures", MESSAGE, SIGNATURE, repeated=True),
+    Field(3, "nonce", BYTES),
+    Field(4, "index", UINT32),
+    Field(5, "others", UINT32),
+    Field(6, "path", BYTES),
 )
 
 ATTRIBUTE = Message("Attribute", Field(1, "name", STRING), Field(2, "value", STRING))
 
 ENROLMENT = Message(
     "Enrolment",
-    Field(1, "bundle", BYTES),
+    Field(1, "key_list", BYTES),
     Field(2, "attributes", MESSAGE, ATTRIBUTE, repeated=True),
     Field(3, "signatures", MESSAGE, SIGNATURE, repeated=True),
 )
@@ -126,7 +137,7 @@ AGENT_LOGIN = Message(
 REGISTER_KEY = Message(
     "RegisterKey",
     Field(1, "role", ENUM),
-    Field(2, "bundle", BYTES),
+    Field(2, "key_list", BYTES),
     Field(3, "tenant", STRING),
     Field(4, "subject", STRING),
     Field(5, "types", STRING, repeated=True),
@@ -151,7 +162,7 @@ AMEND_KEY = Message(
 CHANGE_ADMINISTRATORS = Message(
     "ChangeAdministrators",
     Field(1, "threshold", UINT32),
-    Field(2, "bundles", BYTES, repeated=True),
+    Field(2, "key_lists", BYTES, repeated=True),
 )
 
 PARAMETER = Message("Parameter", Field(1, "name", STRING), Field(2, "value", UINT64))
@@ -161,7 +172,7 @@ CHANGE_PARAMETERS = Message("ChangeParameters", Field(1, "parameters", MESSAGE, 
 RENEW_KEY = Message(
     "RenewKey",
     Field(1, "kid", BYTES),
-    Field(2, "bundle", BYTES),
+    Field(2, "key_list", BYTES),
     Field(3, "overlap_heights", UINT64),
 )
 
@@ -210,7 +221,7 @@ REVOKE_PRINCIPAL = Message("RevokePrincipal", Field(1, "name", STRING))
 
 ISSUE_TICKET = Message(
     "IssueTicket",
-    Field(1, "bundle", BYTES),
+    Field(1, "key_list", BYTES),
     Field(2, "scope", STRING),
     Field(3, "count", UINT32),
     Field(4, "expires_at_ms", UINT64),
@@ -298,6 +309,7 @@ LEAF = Message(
     Field(3, "seq", UINT64),
     Field(4, "key", BYTES),
     Field(5, "value", BYTES),
+    Field(6, "event", BYTES),
 )
 
 CONTROL_RECORD = Message(

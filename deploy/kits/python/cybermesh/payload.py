@@ -1,18 +1,22 @@
 """Blocks and batches: headers, items as they were received, proposals, and the trees over them."""
 
 from . import cbor, hashes, trees
+from .bundle import Bundle
 from .consensus import Qc, Tc, following
-from .limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, BLOCK_BATCHES_MAX, GOSSIP_BYTES_MAX, ITEM_BYTES_MAX, KIB
-from .refusal import ensure
+from .event import SignedEvent
+from .limits import BATCH_BYTES_MAX, BATCH_TRANSACTIONS_MAX, BLOCK_BATCHES_MAX, GOSSIP_BYTES_MAX, ITEM_BYTES_MAX, KIB
+from .refusal import Refusal, ensure
 from .schema import HASH, INDEX, NUMBER, U16, Bits, Blob, ListOf, Maybe, Record, Tagged, Newtype
 from .statements import SIGNATURE, BatchHeader, ProposalStatement, SignedBatchHeader, SignedProposal
 
 EVENT, GOVERNANCE, EVIDENCE, REPORT, REDRIVE = 1, 2, 3, 4, 5
 KINDS = {EVENT: "event", GOVERNANCE: "governance", EVIDENCE: "evidence", REPORT: "report", REDRIVE: "redrive"}
+# The tag with which trees cover an event item that does not decode.
+UNDECODABLE = 0
 
 
 class Item(Newtype):
-    """One item of a batch, as it was received."""
+    """One item as it was received. An event item is a bundle in a batch, and one signed event in a transaction leaf."""
 
     NAME, BYTES_MAX = "batch item", ITEM_BYTES_MAX + 16
     KIND = Tagged({kind: Blob(ITEM_BYTES_MAX) for kind in KINDS})
@@ -25,28 +29,52 @@ class Item(Newtype):
         """Returns the item's bytes as received."""
         return self.content[1]
 
+    def in_batch(self) -> tuple[int, bytes]:
+        """Returns the number of the item's transactions, and the data of its leaf in the tree of a batch."""
+        if self.kind() != EVENT:
+            return 1, self.encoded()
+        try:
+            seal = Bundle.decode(self.received()).seal
+        except Refusal:
+            return 1, cbor.encode([UNDECODABLE, self.received()])
+        return seal.count, cbor.encode([EVENT, seal.hash()])
+
 
 class TxLeaf(Record):
-    """A leaf of a block's transaction tree: an item as received, with its outcome."""
+    """A leaf of a block's transaction tree: one event of a bundle or another item, with its outcome."""
 
     NAME, BYTES_MAX = "tx leaf", ITEM_BYTES_MAX + 64
     FIELDS = {"index": NUMBER, "author": INDEX, "outcome": U16, "item": Item}
+
+    def hash(self) -> bytes:
+        """Returns the leaf's hash. The id, the nonce and the seal's hash stand for the bytes of an event."""
+        tag, covered = self.item.content
+        if tag == EVENT:
+            try:
+                signed = SignedEvent.decode(covered, in_leaf=True)
+                covered = [signed.id(), signed.nonce, signed.seal.hash()]
+            except Refusal:
+                tag = UNDECODABLE
+        return trees.leaf_hash(cbor.encode([self.index, self.author, self.outcome, [tag, covered]]))
 
 
 class Batch(Record):
     """Items under a signed header. Every replica checks the items themselves against the key registry."""
 
     NAME = "batch"
-    BYTES_MAX = BATCH_BYTES_MAX + 8 * BATCH_ITEMS_MAX + 8 * KIB
-    FIELDS = {"header": BatchHeader, "signature": SIGNATURE, "items": ListOf(Item, BATCH_ITEMS_MAX)}
+    BYTES_MAX = BATCH_BYTES_MAX + 8 * BATCH_TRANSACTIONS_MAX + 8 * KIB
+    FIELDS = {"header": BatchHeader, "signature": SIGNATURE, "items": ListOf(Item, BATCH_TRANSACTIONS_MAX)}
 
     def check_shape(self) -> None:
         header, items = self.header, self.items
-        counted = len(items) == header.count and sum(len(item.received()) for item in items) == header.bytes
-        ensure(counted, "batch.items", "the item count or size does not match the header")
-        ensure(header.bytes <= BATCH_BYTES_MAX, "batch.items", "the items exceed the batch size limit")
+        fits = header.bytes <= BATCH_BYTES_MAX and header.count <= BATCH_TRANSACTIONS_MAX
+        ensure(fits, "batch.items", "the items exceed the limits of a batch")
         ensure(bool(items), "batch.items", "a batch without items")
-        same = trees.root(item.encoded() for item in items) == header.root
+        leaves = [item.in_batch() for item in items]
+        sized = sum(len(item.received()) for item in items) == header.bytes
+        counted = sum(count for count, _ in leaves) == header.count
+        ensure(sized and counted, "batch.items", "the number of transactions or bytes does not match the header")
+        same = trees.root(data for _, data in leaves) == header.root
         ensure(same, "batch.items", "the header has another root")
 
     def signed(self) -> SignedBatchHeader:

@@ -61,7 +61,7 @@ def sign(keys, core: dict, now_ms: int) -> str:
     ensure(isinstance(core, dict), MALFORMED, "detailCore is not a JSON object")
     _check(core, DEPTH_MAX)
     sent = (EPOCH + now_ms * MILLISECOND).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    header = HEADER | {"kid": keys.bundle.kid().hex(), "ts": sent}
+    header = HEADER | {"kid": keys.key_list.kid().hex(), "ts": sent}
     signed = f"{encode(canonical(header))}.{encode(canonical(core))}"
     key = next(key for key in keys.signing if key.algorithm == ML_DSA_44)
     return f"{signed}.{encode(key.sign(signed.encode('ascii')))}"

@@ -19,10 +19,10 @@ from .epochs import EpochMemory, KnownEpochs
 from .event import ED25519_ALONE, SignedEvent
 from .genesis import open_genesis
 from .items import identity
-from .keys import KeyBundle
+from .keys import KeyList
 from .limits import GENESIS_BYTES_MAX, EPOCH_CHANGES_MAX, PROOF_STEPS_MAX, RECEIPT_BYTES_MAX
 from .outcomes import OUTCOMES
-from .payload import EVENT, KINDS, Item, TxLeaf
+from .payload import EVENT, KINDS, TxLeaf
 from .refusal import Refusal, ensure
 from .schema import HASH, U16, Blob, ListOf, Record, Tagged, decode_canonical
 from .trees import as_code
@@ -76,7 +76,8 @@ class VerifiedReceipt:
     """The facts that a valid receipt proves.
 
     `producer` is the result of the optional check of the producer's signatures, on which the proof does not depend.
-    The value "other keys" means that the given keys do not belong to the event's producer.
+    The value "other keys" means that the given keys do not belong to the event's producer. If `payload_left_out`
+    is true, the receipt proves only the hash of the event's payload.
     """
 
     retired: bool
@@ -90,6 +91,7 @@ class VerifiedReceipt:
     certified_height: int
     certified_epoch: int
     producer: str
+    payload_left_out: bool
     memory: EpochMemory
 
     def assurance(self) -> str:
@@ -98,7 +100,7 @@ class VerifiedReceipt:
 
 
 def verify_receipt(
-    data: bytes, chain: bytes, memory: EpochMemory | None = None, producer: KeyBundle | None = None
+    data: bytes, chain: bytes, memory: EpochMemory | None = None, producer: KeyList | None = None
 ) -> VerifiedReceipt:
     """Verifies a receipt. `memory` and `producer` are optional."""
     ensure(memory is None or memory.chain == chain, "receipt.memory", "the memory is of another chain")
@@ -109,7 +111,7 @@ def verify_receipt(
     as_code(
         "receipt.transaction",
         trees.verify_inclusion,
-        trees.leaf_hash(leaf.encoded()),
+        leaf.hash(),
         leaf.index,
         decision.tx.size,
         receipt.path,
@@ -118,9 +120,11 @@ def verify_receipt(
     certified = _certified(receipt, chain)
     known = KnownEpochs(genesis, receipt.epoch_changes, memory)
     top = _prove(decision, certified, known)
+    signed = SignedEvent.decode(leaf.item.received(), in_leaf=True) if leaf.item.kind() == EVENT else None
     return VerifiedReceipt(
         item=identity(leaf.item),
-        producer=_check_producer(leaf.item, producer),
+        producer=_check_producer(signed, producer),
+        payload_left_out=signed is not None and signed.is_payload_left_out(),
         retired=known.has_ended(top.epoch),
         kind=KINDS[leaf.item.kind()],
         outcome=OUTCOMES[leaf.outcome],
@@ -181,13 +185,12 @@ def _certified(receipt, chain: bytes):
     return top, decision_proof.certificate
 
 
-def _check_producer(item: Item, producer: KeyBundle | None) -> str:
+def _check_producer(signed: SignedEvent | None, producer: KeyList | None) -> str:
     """Verifies the producer's signatures if its keys are given, and returns the result as text."""
-    if producer is None or item.kind() != EVENT:
+    if producer is None or signed is None:
         return "not checked"
-    event = SignedEvent.decode(item.received())
-    if event.event.producer != producer.kid():
+    if signed.event.producer != producer.kid():
         return "other keys"
     # The registry may have required only Ed25519. Every signature that is present must be valid.
-    event.verify(producer, ED25519_ALONE)
+    signed.seal.verify(producer, ED25519_ALONE)
     return "holds"

@@ -24,7 +24,7 @@ from .genesis import open_genesis
 from .limits import DECISION_BYTES_MAX, KIB, PARTITIONS_MAX, QC_BYTES_MAX, TOPICS_MAX
 from .receipt import DECISION_PROOF, check_decision_proof, prove
 from .refusal import Refusal, ensure
-from .schema import NUMBER, U16, ListOf, Record, Newtype, ascending, decode_canonical
+from .schema import NUMBER, U16, Blob, ListOf, Maybe, Record, Newtype, ascending, decode_canonical
 from .transactions import check_in_outbox, record_from_bytes
 
 COMMITS, EPOCHS = ("control.commits.v1", 0), ("control.epochs.v1", 0)
@@ -73,14 +73,36 @@ class CommitsRecord(Record):
         ensure(outbox.count > 0, "record.heads", "the decision has no outbound records")
 
 
+class RecordsRequest(Record):
+    """A validator's request for the outbound records from one commits record backwards."""
+
+    NAME, BYTES_MAX = "records request", 32
+    FIELDS = {"commit": NUMBER, "skip": NUMBER}
+
+
+class RecordsResponse(Record):
+    """The outbound records that Kafka may lack, as far as the sender has them."""
+
+    NAME, BYTES_MAX = "records response", 3072 * KIB
+    FIELDS = {
+        "request": RecordsRequest,
+        "kept_after": Maybe(NUMBER),
+        "records": ListOf(Blob(CommitsRecord.BYTES_MAX), 16 * KIB),
+    }
+
+
 class Leaf(Protocol):
-    """The proven content of a record. The topic determines the encoding of `value`."""
+    """The proven content of a record. The topic determines the encoding of `value`.
+
+    In the record of an applied event, `event` is the encoded event. In other records it is empty.
+    """
 
     topic: str
     partition: int
     seq: int
     key: bytes
     value: bytes
+    event: bytes
 
 
 @dataclass

@@ -5,12 +5,16 @@
 
 
 class Refusal(Exception):
-    """The input is invalid. A refusal never indicates a fault of the kit."""
+    """The input is invalid. A refusal never indicates a fault of the kit.
 
-    def __init__(self, code: str, note: str):
+    `event` is the position of the event at fault in a refused bundle, if one event is.
+    """
+
+    def __init__(self, code: str, note: str, event: int | None = None):
         super().__init__(f"{code}: {note}")
         self.code = code
         self.note = note
+        self.event = event
 
 
 def ensure(condition: bool, code: str, note: str) -> None:

@@ -6,7 +6,7 @@ producers.
 
 from collections import namedtuple
 
-from .keys import NAMES, SIGNATURE_BYTES, KeyBundle, signature_is_valid
+from .keys import NAMES, SIGNATURE_BYTES, KeyList, signature_is_valid
 from .limits import SIGNATURES_MAX
 from .messages import SIGNATURE
 from .refusal import ensure
@@ -30,20 +30,20 @@ def halves(listed, most: int):
     return found
 
 
-def check_all_of_bundle(bundle: KeyBundle, found, message: bytes) -> None:
-    """Checks that one signer signed with every key of its bundle, and with nothing else."""
-    complete = [half.algorithm for half in found] == bundle.algorithms()
-    ensure(complete, "authn.deny.half_missing", "the signatures do not match the keys of the bundle")
+def check_all_keys(key_list: KeyList, found, message: bytes) -> None:
+    """Checks that one signer signed with every key of its key list, and with nothing else."""
+    complete = [half.algorithm for half in found] == key_list.algorithms()
+    ensure(complete, "authn.deny.half_missing", "the signatures do not match the keys of the key list")
     for half in found:
-        valid = signature_is_valid(half.algorithm, bundle.key(half.algorithm), message, half.signature)
+        valid = signature_is_valid(half.algorithm, key_list.key(half.algorithm), message, half.signature)
         ensure(valid, "authn.deny.signature", f"invalid {NAMES[half.algorithm]} signature")
 
 
-def check_by_bundle(bundle: KeyBundle, listed, message: bytes) -> None:
-    """Checks a whole list against one bundle."""
-    found, kid = halves(listed, SIGNATURES_MAX), bundle.kid()
+def check_by_keys(key_list: KeyList, listed, message: bytes) -> None:
+    """Checks a whole list against one key list."""
+    found, kid = halves(listed, SIGNATURES_MAX), key_list.kid()
     ensure(all(half.kid == kid for half in found), "authn.deny.other_key", "signed by another key")
-    check_all_of_bundle(bundle, found, message)
+    check_all_keys(key_list, found, message)
 
 
 def signature_list(kid: bytes, signed):

@@ -4,6 +4,8 @@ Malformed input is refused as `governance.*`, `redrive.*` or `record.*`. A wrong
 signature gives `authn.deny.*`, and a record outside the decision's outbox gives `proof.*`.
 """
 
+from copy import copy
+
 from . import hashes, trees
 from .access import (
     ALL_PERMISSIONS,
@@ -16,9 +18,9 @@ from .access import (
     is_tenant,
 )
 from .consensus import Decision, Validator
-from .event import SignedEvent, decode_event
-from .event_rules import is_type_pattern
-from .keys import KeyBundle
+from .event import SignedEvent, decode_event, event_id
+from .event_rules import ENFORCED, ENROL, is_type_pattern
+from .keys import KeyList
 from .limits import (
     ADMINISTRATORS_MAX,
     API_KEYS_MAX,
@@ -60,7 +62,7 @@ from .payload import TxLeaf
 from .protobuf import encode
 from .refusal import Refusal, ensure
 from .schema import ascending, decode_canonical
-from .signatures import check_all_of_bundle, check_by_bundle, halves
+from .signatures import check_all_keys, check_by_keys, halves
 
 RECORD_BYTES_MAX = 256 * KIB
 VALUE_MAX = 128 * KIB
@@ -95,11 +97,11 @@ class SignedGovernance:
         revocations = self.transaction.revoke_principal, self.transaction.withdraw_ticket, self.transaction.remove_agent
         needed = 1 if any(revocations) else threshold
         ensure(len(signers) >= needed, "governance.quorum", f"{len(signers)} administrators, not {needed}")
-        known = {bundle.kid(): bundle for bundle in administrators}
+        known = {key_list.kid(): key_list for key_list in administrators}
         message = hashes.pae(hashes.GOVERNANCE, self.bytes)
         for kid in signers:
             ensure(kid in known, "authn.deny.unknown_key", f"{kid.hex()} is not an administrator")
-            check_all_of_bundle(known[kid], [half for half in self.halves if half.kid == kid], message)
+            check_all_keys(known[kid], [half for half in self.halves if half.kid == kid], message)
 
 
 class SignedRedrive:
@@ -124,12 +126,12 @@ class SignedRedrive:
         """Returns the redrive's id, which does not cover the signatures."""
         return hashes.tagged(hashes.REDRIVE_ID, self.bytes)
 
-    def verify(self, chain: bytes, operator: KeyBundle) -> None:
+    def verify(self, chain: bytes, operator: KeyList) -> None:
         """Verifies that the operator signed the redrive for this chain."""
         ensure(self.redrive.chain == chain, "chain.other", "a redrive for another chain")
         named = self.redrive.operator == operator.kid()
         ensure(named, "authn.deny.other_key", "the redrive names another operator")
-        check_by_bundle(operator, self.signatures, hashes.pae(hashes.REDRIVE, self.bytes))
+        check_by_keys(operator, self.signatures, hashes.pae(hashes.REDRIVE, self.bytes))
 
 
 def record_from_bytes(data: bytes):
@@ -148,7 +150,10 @@ def check_record(record, decision: Decision) -> None:
 def check_in_outbox(record, outbox) -> None:
     """Verifies a record's inclusion proof against an outbox root."""
     ensure(all(len(step) == 32 for step in record.path), "record.field", "path")
-    leaf = trees.leaf_hash(encode(LEAF, record.leaf))
+    covered = copy(record.leaf)
+    if covered.event:
+        covered.event = event_id(trees.as_code("record.field", decode_event, covered.event))
+    leaf = trees.leaf_hash(encode(LEAF, covered))
     trees.verify_inclusion(leaf, record.index, outbox.count, record.path, outbox.root)
 
 
@@ -166,7 +171,7 @@ def _governance_rules(transaction):
     if transaction.register_key is not None:
         key = transaction.register_key
         yield "role", key.role in ROLES
-        yield "bundle", decodes(KeyBundle, key.bundle)
+        yield "key_list", decodes(KeyList, key.key_list)
         yield "tenant", is_tenant(key.tenant)
         yield "subject", name_is_valid(key.subject)
         has_types = key.role != ROLE_PRODUCER or bool(key.types)
@@ -176,7 +181,7 @@ def _governance_rules(transaction):
     elif transaction.renew_key is not None:
         yield "kid", len(transaction.renew_key.kid) == 32
         yield "overlap_heights", transaction.renew_key.overlap_heights <= NUMBER_MAX
-        yield "bundle", decodes(KeyBundle, transaction.renew_key.bundle)
+        yield "key_list", decodes(KeyList, transaction.renew_key.key_list)
     elif transaction.revoke_key is not None:
         yield "kid", len(transaction.revoke_key.kid) == 32
     elif transaction.change_validators is not None:
@@ -192,10 +197,10 @@ def _governance_rules(transaction):
         yield "standing_bp", key.standing_bp <= STANDING_MAX
     elif transaction.change_administrators is not None:
         change = transaction.change_administrators
-        yield "bundles", 1 <= len(change.bundles) <= ADMINISTRATORS_MAX
-        yield "bundles", all(decodes(KeyBundle, one) for one in change.bundles)
-        yield "bundles", ascending([decode_canonical(KeyBundle, one).kid() for one in change.bundles])
-        yield "threshold", 1 <= change.threshold <= len(change.bundles)
+        yield "key_lists", 1 <= len(change.key_lists) <= ADMINISTRATORS_MAX
+        yield "key_lists", all(decodes(KeyList, one) for one in change.key_lists)
+        yield "key_lists", ascending([decode_canonical(KeyList, one).kid() for one in change.key_lists])
+        yield "threshold", 1 <= change.threshold <= len(change.key_lists)
     elif transaction.change_parameters is not None:
         parameters = transaction.change_parameters.parameters
         names = [one.name for one in parameters]
@@ -208,7 +213,7 @@ def _governance_rules(transaction):
         yield "name", is_principal(transaction.revoke_principal.name)
     elif transaction.issue_ticket is not None:
         ticket = transaction.issue_ticket
-        yield "bundle", decodes(KeyBundle, ticket.bundle)
+        yield "key_list", decodes(KeyList, ticket.key_list)
         yield "scope", is_path(ticket.scope)
         yield "count", 1 <= ticket.count <= TICKET_AGENTS_MAX
         yield "expires_at_ms", ticket.expires_at_ms <= NUMBER_MAX
@@ -282,7 +287,7 @@ def _migrate(event, migration, origin_bytes: int) -> None:
 
 
 def _migration_rules(event, migration, origin_bytes: int):
-    is_of_agent = event.type in ("Agent.Enrol.v1", "Agent.Enforced.v1")
+    is_of_agent = event.type in (ENROL, ENFORCED)
     yield "type", not is_of_agent and not event.type.startswith(("Rule.", "Verdict.", "Evidence."))
     yield "encryption", event.encryption is None
     yield "custody", not event.custody

@@ -36,9 +36,24 @@ def root(leaves) -> bytes:
     return row[0]
 
 
+def path_of(leaves: list, index: int) -> list:
+    """The sibling hashes from one leaf up to the root."""
+    if len(leaves) == 1:
+        return []
+    half = _split(len(leaves))
+    if index < half:
+        return [*path_of(leaves[:half], index), root(leaves[half:])]
+    return [*path_of(leaves[half:], index - half), root(leaves[:half])]
+
+
 def verify_inclusion(leaf: bytes, index: int, size: int, path, expected: bytes) -> None:
     """Checks that `leaf`, hashed as a leaf, is number `index` of the `size` leaves under a root."""
     _check_lengths(leaf, expected, *path)
+    ensure(root_by_path(leaf, index, size, path) == expected, "proof.root", "the path ends in another root")
+
+
+def root_by_path(leaf: bytes, index: int, size: int, path) -> bytes:
+    """Returns the root to which a path leads from leaf number `index` of `size` leaves."""
     ensure(index < size, "proof.index", f"leaf {index} of a tree of {size} leaves")
     sides = []
     while size > 1:
@@ -53,7 +68,7 @@ def verify_inclusion(leaf: bytes, index: int, size: int, path, expected: bytes) 
     found = leaf
     for side, sibling in zip(reversed(sides), path):
         found = node_hash(found, sibling) if side == "right" else node_hash(sibling, found)
-    ensure(found == expected, "proof.root", "the path ends in another root")
+    return found
 
 
 def verify_consistency(old_size: int, old_root: bytes, new_size: int, new_root: bytes, path) -> None:
@@ -105,9 +120,9 @@ def _split(size: int) -> int:
     return 1 << (size - 1).bit_length() - 1
 
 
-def as_code(code: str, check, *arguments) -> None:
+def as_code(code: str, check, *arguments):
     """Runs a check of a proof and reports its refusal under another code."""
     try:
-        check(*arguments)
+        return check(*arguments)
     except Refusal as refusal:
         raise Refusal(code, refusal.note) from None

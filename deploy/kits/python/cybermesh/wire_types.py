@@ -3,7 +3,7 @@
 from .consensus import Decision, DecisionCertificate, EpochChange, Qc, Tc, Validator, ValidatorSet, Timeout
 from .epochs import EpochMemory
 from .genesis import Genesis
-from .keys import KeyBundle
+from .keys import KeyList
 from .logs import AuditLeaf
 from .payload import Batch, Block, Header, Item, Proposal, TxLeaf
 from .peers import (
@@ -17,7 +17,7 @@ from .peers import (
     SyncRequest,
 )
 from .receipt import Receipt
-from .records import CommitsRecord, OutboxHeads
+from .records import CommitsRecord, OutboxHeads, RecordsRequest, RecordsResponse
 from .state import EntryProof, StateProof
 from .state_range import StateRange
 from .statements import SIGNED, STATEMENTS
@@ -48,13 +48,15 @@ WIRE_TYPES = {
         RecoveryRequest,
         RecoveryReport,
         Evidence,
-        KeyBundle,
+        KeyList,
         Genesis,
         TxLeaf,
         Receipt,
         EpochMemory,
         OutboxHeads,
         CommitsRecord,
+        RecordsRequest,
+        RecordsResponse,
         StateProof,
         EntryProof,
         StateRange,

@@ -23,5 +23,5 @@ for address in sys.stdin:
     except Refusal as refusal:
         print(f"skipped {address!r}: {refusal}", file=sys.stderr)
 if left := producer.flush():
-    sys.exit(f"{left} findings were not delivered")
+    sys.exit(f"{left} bundles were not delivered; the next run sends them")
 print("the broker has the findings; `cybermesh dlq list` shows any that the cluster refuses")

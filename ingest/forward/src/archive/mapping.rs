@@ -82,8 +82,8 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
         outcome: outcome(leaf.outcome.into()),
         ..TransactionRow::default()
     };
-    if let Item::Event(shared) = &leaf.item
-        && let Ok(signed) = SignedEvent::decode_shared(shared.share())
+    if let Item::Event(_) = &leaf.item
+        && let Some(signed) = leaf.item.event()
     {
         let event = signed.event();
         row.tx_id = Some(bytes(signed.id().0));
@@ -126,11 +126,12 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
     row
 }
 
-/// Splits an event, a governance transaction or a redrive into the signed bytes and the encoded list of signatures.
-/// The three wrappers have the same two fields.
+/// Splits an event, a governance transaction or a redrive into its content and the rest of its wrapper: the
+/// signatures, and for an event also its nonce and path. The three wrappers begin with the same two fields.
 fn split_signatures(item: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-    let wrapper = pb::SignedEvent::decode(item).ok()?;
-    Some((wrapper.event.to_vec(), SignedEvent::assemble(Vec::new(), wrapper.signatures)))
+    let mut wrapper = pb::SignedEvent::decode(item).ok()?;
+    let content = std::mem::take(&mut wrapper.event);
+    Some((content.to_vec(), wrapper.encode_to_vec()))
 }
 
 fn evidence_row(decision: &Decision, contents: &Contents, record: EvidenceRecord) -> EvidenceRow {

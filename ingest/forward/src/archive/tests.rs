@@ -5,20 +5,21 @@ use std::time::{Duration, SystemTime};
 
 use cybermesh_client::{Contents, ProvenHeight};
 use cybermesh_effects::agents::{kid, signed_by};
-use cybermesh_effects::items::{event, governance, id, signed, with_payload, with_rule_request};
+use cybermesh_effects::items::{
+    bundle, event, governance, id, signed, transactions, with_payload, with_rule_request,
+};
 use cybermesh_effects::system_items::{log_report, parameters, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::OutboundBody;
-use cybermesh_executor::outbound::{leaf_of_item, name};
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::agents::{issue_ticket, remove_agent};
-use cybermesh_fixtures::fake::{bundle, validator, validators};
+use cybermesh_fixtures::fake::{key_list, validator, validators};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::{Leaf, Reputation};
-use cybermesh_proto::message::pb::event::v1::RuleRequest;
+use cybermesh_proto::message::pb::event::v1::{self as pb, RuleRequest};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{ChainId, Count, Digest, Height, ValidatorIndex};
@@ -50,13 +51,12 @@ fn decide(chain: &mut TestChain, items: Vec<Item>) -> ProvenHeight {
 fn decide_at(chain: &mut TestChain, now_ms: u64, items: Vec<Item>) -> ProvenHeight {
     let header = chain.header(now_ms);
     let applied = chain.batches(now_ms, vec![items.clone()]);
+    let items = transactions(&items);
     let leaves = applied.outbound.iter().map(|row| match &row.body {
         OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).unwrap(),
-        OutboundBody::Item { index } => {
+        OutboundBody::Item { index, .. } => {
             let index = *index as usize;
-            let (key, value) =
-                leaf_of_item(row.topic, &items[index], applied.items[index].outcome, now_ms).unwrap();
-            Leaf { topic: name(row.topic).to_owned(), partition: row.partition, seq: row.seq, key, value }
+            row.leaf(&items[index].event().unwrap(), applied.items[index].outcome, now_ms).unwrap()
         }
     });
     let leaves = leaves.collect();
@@ -84,15 +84,14 @@ fn repeated_event_has_one_row_that_restores_the_item() {
     let finding = event(&producer(), 0, 1, NOW_MS, "ip", "10.0.0.5");
     let mut finding = with_payload(finding, "text/plain", b"a\0b".to_vec());
     finding.title = "Failed login".into();
-    finding
-        .labels
-        .push(cybermesh_proto::message::pb::event::v1::Label { name: "user".into(), value: "Zoë".into() });
+    finding.labels.push(pb::Label { name: "user".into(), value: "Zoë".into() });
     let item = signed(&producer(), &finding);
     let rows = rows_of(&decide(&mut new_chain(), vec![item.clone(), item.clone()]));
 
     assert_eq!(rows.block.tx_count, 2);
     assert_eq!(rows.block.proposer_id.unwrap(), validator("node-1").ed25519.0);
     let [row]: [TransactionRow; 1] = rows.transactions.try_into().unwrap();
+    assert_eq!(restored(&row), item.bytes());
     assert_eq!(
         (row.idx, row.r#type.as_str(), row.outcome.as_str()),
         (0, "Anomaly.Found.v1", "event.applied")
@@ -101,10 +100,23 @@ fn repeated_event_has_one_row_that_restores_the_item() {
     assert_eq!(row.tx_id.unwrap(), id(&finding).0.as_bytes());
     assert_eq!(row.producer_id, Some(producer().kid().to_string()));
     assert_eq!(row.created_at, Some(SystemTime::UNIX_EPOCH + Duration::from_millis(NOW_MS)));
-    assert_eq!(
-        [SignedEvent::assemble(row.payload, Vec::new()), row.signature.unwrap()].concat(),
-        item.bytes()
-    );
+}
+
+fn restored(row: &TransactionRow) -> Vec<u8> {
+    let event = pb::SignedEvent { event: row.payload.clone().into(), ..pb::SignedEvent::default() };
+    [event.encode_to_vec(), row.signature.clone().unwrap()].concat()
+}
+
+#[test]
+fn each_event_of_a_bundle_has_a_row_with_its_outcome_and_its_proof() {
+    let subjects = [(1, "10.0.0.5"), (2, "no address"), (3, "10.0.0.6")];
+    let item =
+        bundle(&producer(), &subjects.map(|(seq, value)| event(&producer(), 0, seq, NOW_MS, "ip", value)));
+    let rows = rows_of(&decide(&mut new_chain(), vec![item.clone()])).transactions;
+    let outcomes = Vec::from_iter(rows.iter().map(|row| row.outcome.as_str()));
+    assert_eq!(outcomes, ["event.applied", "event.subject", "event.applied"]);
+    let events = Vec::from_iter(rows.iter().map(|row| SignedEvent::decode(&restored(row)).unwrap()));
+    assert_eq!(events, item.bundle().unwrap().events());
 }
 
 #[test]
@@ -201,7 +213,7 @@ fn agent_has_its_exact_row_until_it_is_removed_and_its_silence_adds_none() {
     let govern = |action| governance(id, 99, 0, action, &["admin-1", "admin-2"]);
     let items = vec![
         govern(parameters(&[("agent_ack_min_ms", 1000), ("agent_ack_quiet_ms", 1000)])),
-        govern(issue_ticket(&bundle("ticket"), "acme", 1, NOW_MS + 1, false)),
+        govern(issue_ticket(&key_list("ticket"), "acme", 1, NOW_MS + 1, false)),
         signed_by("ticket", &chain.enrolment("ticket", "host", path, NOW_MS)),
     ];
     let [enrolled] = rows_of(&decide(&mut chain, items)).state.try_into().unwrap();

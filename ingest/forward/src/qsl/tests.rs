@@ -140,5 +140,5 @@ fn key_of_a_producer_is_refused() {
 fn signed_bytes_of_the_chain_have_a_space_and_those_of_qsl_have_none() {
     let compact = Qsl::new(keys(KeyRole::Forwarder)).unwrap().sign(&json!({ "a b": "DSSEv1 " }), 0).unwrap();
     assert!(!compact.contains(' '));
-    assert!(pae(Domain::EVENT, b"").starts_with(b"DSSEv1 "));
+    assert!(pae(Domain::BUNDLE, b"").starts_with(b"DSSEv1 "));
 }

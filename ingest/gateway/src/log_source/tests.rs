@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use cybermesh_client::submitter::Fate;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::{Code, Digest, Kid};
 use tempfile::TempDir;
 
@@ -104,7 +104,8 @@ impl Host {
     /// Reads all lines, and returns the subjects of all events so far.
     fn subjects(&mut self) -> Vec<String> {
         while self.step(Kill::Never, |_| {}) {}
-        let subject = |bytes: &Vec<u8>| SignedEvent::decode_unsigned(bytes).unwrap().entity_value.to_string();
+        let subject =
+            |bytes: &Vec<u8>| BareEvent::decode(bytes.clone()).unwrap().event().entity_value.to_string();
         self.chain.values().map(subject).collect()
     }
 }

@@ -5,12 +5,12 @@
 //! disk itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::iter::repeat_n;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_consensus::retention::HEIGHTS_MIN;
-use cybermesh_executor::applied::DecidedItem;
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::view::View as _;
 use cybermesh_keys::sign_statement;
@@ -18,11 +18,11 @@ use cybermesh_mempool::{
     Admission, BatchDraft, BatchMachine, BlockSummary, DroppedItem, Effect, Input, ItemOutcome, PoolSettings,
     Rechecked, Source, Start,
 };
-use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Evidence, ItemKind, Signed, SyncRequest};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Evidence, Item, ItemKind, Signed, SyncRequest};
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{BatchId, BatchSeq, Code, Height, ItemId};
+use cybermesh_proto::{BatchId, BatchSeq, Height, ItemId};
 use cybermesh_state::{StateError, is_final};
 
 use crate::admission::refuse;
@@ -46,8 +46,8 @@ pub(crate) struct MempoolTask {
     shared: Arc<Shared>,
     machine: BatchMachine,
     handle: EngineHandle,
-    /// The submitters of the items that the machine is admitting.
-    submitters: Vec<AdmissionReply>,
+    /// The submitters of the items that the machine is admitting, each with the ids of its transactions.
+    submitters: Vec<(Vec<ItemId>, AdmissionReply)>,
     /// The last value of `Input::Unsettled` that consensus received.
     unsettled: bool,
     finality: Finality,
@@ -97,7 +97,8 @@ impl MempoolTask {
         match message {
             MempoolMsg::Input(input) => self.step(input),
             MempoolMsg::Admit(submissions, _done) => {
-                let (mut items, submitters): (Vec<_>, _) = submissions.into_iter().unzip();
+                let split = submissions.into_iter().map(|(item, answer)| ((item.ids(), answer), item));
+                let (submitters, mut items): (_, Vec<_>) = split.unzip();
                 // The store may be ahead of the pool, whose undecided events would then count twice.
                 let state = &self.shared.state;
                 let rows = state.at(self.machine.applied_height()).unwrap_or_else(|_| state.current());
@@ -130,17 +131,15 @@ impl MempoolTask {
         for batch in block.batches.iter() {
             self.shared.batch_cache.take(&batch.id);
         }
-        let outcome = |item: &DecidedItem| {
-            Some(ItemOutcome { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
-        };
-        // Only events with a final outcome have search keys. The next step removes them from the pool.
         let items = &timed.items;
-        let admitted_at =
-            |item: &DecidedItem| item.search_keys.as_ref().and_then(|_| self.machine.admitted_at(item.id));
-        timed.admitted = items.iter().map(admitted_at).collect();
+        let outcomes = ItemOutcome::of_block(&timed.batches, items);
+        let admitted =
+            outcomes.iter().flat_map(|item| repeat_n(self.machine.admitted_at(item.id), item.codes.len()));
+        // Only events with a final outcome have search keys. The next step removes their bundles from the pool.
+        timed.admitted =
+            items.iter().zip(admitted).map(|(item, at)| item.search_keys.as_ref().and(at)).collect();
         self.finality.on_applied(block.header.height, timed.admitted.iter().flatten().copied());
-        let summary = BlockSummary::new(block);
-        self.step(Input::Applied(summary, items.iter().filter_map(outcome).collect()));
+        self.step(Input::Applied(BlockSummary::new(block), outcomes));
         // This thread also answers the submitters, so no outcome overtakes the admission of its item.
         if self.handle.outcomes.receiver_count() > 0 {
             // The first outcome of a duplicate overwrites the later ones.
@@ -177,10 +176,10 @@ impl MempoolTask {
             Effect::Sign(draft, number) => return Some(self.sign(&draft, number)),
             Effect::CheckEvidence(evidence) => return self.check_evidence(&evidence),
             Effect::Admitted(admissions) => self.answer_submitters(admissions),
-            Effect::Dropped(DroppedItem { id, reason }) => {
+            Effect::Dropped(DroppedItem { id, ids, reason }) => {
                 tracing::debug!(event = "item_dropped", id = %id, refusal = %reason);
                 // The channel may have no subscriber.
-                drop(self.handle.dropped.send(Dropped { id, reason }));
+                drop(self.handle.dropped.send(Dropped { id, ids, reason }));
             }
             Effect::Check(batch) => shared.workers.send(WorkerTask::CheckBatch(batch)),
             Effect::Reload(id) => shared.workers.send(WorkerTask::Reload(id)),
@@ -237,12 +236,12 @@ impl MempoolTask {
     }
 
     fn answer_submitters(&mut self, admissions: Vec<(ItemId, Admission)>) {
-        for ((id, admission), answer) in admissions.into_iter().zip(self.submitters.drain(..)) {
+        for ((id, admission), (ids, answer)) in admissions.into_iter().zip(self.submitters.drain(..)) {
             if let Admission::Refused(refusal) = admission {
                 refuse(&self.shared, answer, refusal);
             } else {
                 // The item stays admitted even if its submitter has disconnected.
-                drop(answer.send(Ok(Admitted { id, known: admission == Admission::Known })));
+                drop(answer.send(Ok(Admitted { id, ids, known: admission == Admission::Known })));
             }
         }
     }
@@ -357,9 +356,8 @@ fn recover(shared: &Shared) -> Start {
         if committee.and_then(|committee| validator_index(&committee, &shared.key))
             == Some(batch.header.author)
         {
-            let items = batch.items.iter().filter_map(|item| item.identity().ok());
-            final_items
-                .extend(items.filter(|id| shared.or_halt(shared.state.has_final_outcome(id)) == Some(true)));
+            let decided = batch.items.iter().filter(|item| is_decided(shared, item));
+            final_items.extend(decided.filter_map(|item| item.identity().ok()));
         }
         unordered.push(batch.header);
     }
@@ -372,6 +370,15 @@ fn recover(shared: &Shared) -> Start {
         applied,
         unordered,
         final_items,
+    }
+}
+
+/// Returns whether all transactions of an item have a final outcome.
+fn is_decided(shared: &Shared, item: &Item) -> bool {
+    let is_final = |id| shared.or_halt(shared.state.has_final_outcome(&id)) == Some(true);
+    match item.bundle() {
+        Some(bundle) => bundle.events().iter().all(|signed| is_final(signed.id())),
+        None => item.identity().is_ok_and(is_final),
     }
 }
 

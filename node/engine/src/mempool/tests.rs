@@ -4,6 +4,7 @@ use cybermesh_fixtures::cluster::{self, set_of};
 use cybermesh_fixtures::events;
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_mempool::{CheckedItem, Lane};
+use cybermesh_proto::Code;
 use cybermesh_proto::consensus::{BatchRef, Committee, Pair};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::wire::List;
@@ -61,6 +62,32 @@ fn recovery_finds_unordered_batches_and_their_final_items() {
     assert_eq!(start.applied[1].batches[0].id, ordered.get().header.id());
     assert_eq!(start.unordered, std::slice::from_ref(header));
     assert_eq!(start.final_items, [ordered.get().items[0].identity().unwrap()]);
+}
+
+fn bundle(node: &TestNode, seqs: std::ops::RangeInclusive<u64>) -> Item {
+    let events: Vec<_> = seqs.map(|seq| events::anomaly(&node.producer, seq)).collect();
+    ItemKind::Event.item(events::bundle(&node.producer, &events)).unwrap()
+}
+
+#[test]
+fn recovery_counts_a_bundle_as_final_only_if_all_its_events_are() {
+    let mut node = TestNode::new();
+    let (decided, partly_decided) = (bundle(&node, 1..=2), bundle(&node, 3..=4));
+    let unordered = node.batch_of(0, 7, vec![decided.clone(), partly_decided]);
+    let header = &unordered.get().header;
+    node.shared.payload.put(&[Payload::Batch(header.reg, header.id(), unordered.bytes())]).unwrap();
+    node.apply_first_with(&Arc::default(), &[node.batch_of(1, 7, vec![bundle(&node, 1..=3)])]);
+    assert_eq!(recover(&node.shared).final_items, [decided.identity().unwrap()]);
+}
+
+#[test]
+fn bridge_is_not_told_that_an_event_with_a_used_number_is_final() {
+    let (mut node, bus_feed) = (TestNode::new(), Arc::new(crate::BusFeed::default()));
+    bus_feed.subscribe();
+    let batch = node.batch_of(1, 7, vec![bundle(&node, 1..=2), bundle(&node, 2..=3)]);
+    node.apply_first_with(&bus_feed, &[batch]);
+    let expected = [1, 2, 3].map(|seq| bundle(&node, seq..=seq).identity().unwrap());
+    assert_eq!(bus_feed.take_certified(Height::new(1))[0].finalized, expected);
 }
 
 #[test]

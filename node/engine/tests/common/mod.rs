@@ -148,7 +148,8 @@ impl Cluster {
     pub fn start_with(n: usize, spare: usize) -> Self {
         let members = cluster::members("engine", n + spare);
         let producer = NamedSigner::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
-        let mut genesis = cluster::genesis(&members[..n], Scheme::Hybrid, &[(producer.bundle(), "detector")]);
+        let mut genesis =
+            cluster::genesis(&members[..n], Scheme::Hybrid, &[(producer.key_list(), "detector")]);
         genesis.time_us = now();
         let genesis = Arc::new(TrustedGenesis::from_local(genesis, &Fast).unwrap());
         let keys = members.iter().map(|member| member.entry.libp2p).collect();

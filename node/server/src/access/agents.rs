@@ -15,15 +15,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cybermesh_engine::EngineHandle;
-use cybermesh_executor::rows::{AgentRow, Bundle, EpochRow, KeyRow, Space, keys, read};
+use cybermesh_executor::rows::{AgentRow, EpochRow, KeyListRow, KeyRow, Space, keys, read};
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::view::ViewError;
 use cybermesh_keys::Fast;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::genesis::Role;
-use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::pb::event::v1::AgentLogin;
-use cybermesh_proto::message::{agent_login, check_by_bundle, login_signing_bytes};
+use cybermesh_proto::message::{agent_login, check_by_keys, login_signing_bytes};
 use cybermesh_proto::peer::address_range;
 use cybermesh_proto::state_proof::{key_hash, subtree_of};
 use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
@@ -134,14 +134,14 @@ impl AgentLogins {
         let verify = move |version: &Version| {
             let unknown =
                 || Refusal::new(Code::TicketUnknown, "no ticket of this chain has signed the enrolment");
-            let (key, bundle) = registered(version, &signed.producer())?.ok_or_else(unknown)?;
+            let (key, key_list) = registered(version, &signed.producer())?.ok_or_else(unknown)?;
             rates.spend(from, signed.producer())?;
-            let signer = Signer { bundle: &bundle, demand: Demand::WholeBundle };
-            let verified = signed.verify(signer, &Fast).map_err(|_| unknown())?;
+            let signer = Signer { key_list: &key_list, demand: Demand::AllKeys };
+            signed.verify(signer, &Fast).map_err(|_| unknown())?;
             if key.at(version.height()).is_none() {
                 return Err(Refusal::new(Code::TicketWithdrawn, "the ticket's key was revoked"));
             }
-            Ok(verified.into_inner())
+            Ok(signed)
         };
         self.run(engine, verify).await
     }
@@ -194,10 +194,10 @@ fn verify_login(
     }
     let kid = login.signatures.first().and_then(|half| Digest::from_slice(&half.kid));
     let kid = Kid(kid.ok_or_else(unknown_agent)?);
-    let (key, bundle) = registered(version, &kid)?.ok_or_else(unknown_agent)?;
+    let (key, key_list) = registered(version, &kid)?.ok_or_else(unknown_agent)?;
     spend(kid)?;
     let message = login_signing_bytes(engine.genesis.chain(), &login);
-    check_by_bundle(&bundle, login.signatures, &message, &Fast).map_err(|_| unknown_agent())?;
+    check_by_keys(&key_list, login.signatures, &message, &Fast).map_err(|_| unknown_agent())?;
     let agent = read::<AgentRow>(version, &keys::agent(&login.path)).map_err(unreadable)?;
     if agent.is_none_or(|agent| agent.peer.kid != kid) || key.at(version.height()).is_none() {
         return Err(unknown_agent());
@@ -221,10 +221,10 @@ fn validator_name(
 }
 
 /// Returns the public rows of a ticket's or an agent's key, even if the key has ended.
-fn registered(version: &Version, kid: &Kid) -> Result<Option<(KeyRow, KeyBundle)>, Refusal> {
+fn registered(version: &Version, kid: &Kid) -> Result<Option<(KeyRow, KeyList)>, Refusal> {
     let key = read::<KeyRow>(version, &keys::by_kid(Space::Keys, kid)).map_err(unreadable)?;
-    let bundle = read::<Bundle>(version, &keys::by_kid(Space::Bundles, kid)).map_err(unreadable)?;
-    Ok(key.filter(|key| key.role == Role::Agent).zip(bundle.map(|Bundle(bundle)| bundle)))
+    let key_list = read::<KeyListRow>(version, &keys::by_kid(Space::KeyLists, kid)).map_err(unreadable)?;
+    Ok(key.filter(|key| key.role == Role::Agent).zip(key_list.map(|KeyListRow(key_list)| key_list)))
 }
 
 fn row_hash(version: &Version, key: &[u8]) -> Option<Digest> {

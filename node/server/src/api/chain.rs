@@ -3,10 +3,10 @@
 use cybermesh_api::pb;
 use cybermesh_engine::NodeState;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::receipt::{DecisionProof, TxLeaf};
+use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height};
-use cybermesh_state::store::Log;
+use cybermesh_state::store::{Log, Transaction};
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
@@ -108,18 +108,19 @@ impl ClientView {
 
     /// Returns the items from index `from` that the client may see.
     fn items(&self, height: Height, from: u32, wanted: usize) -> Result<Vec<pb::ProvenItem>, ReadError> {
-        let leaves = self.leaves(height)?;
-        let tree = TxLeaf::tree(&leaves);
+        let transactions = self.transactions(height)?;
+        let tree = Transaction::tree(&transactions);
         let mut items = Vec::new();
         let mut bytes = 0_usize;
-        let is_visible = |(_, leaf): &(usize, &TxLeaf)| self.sees(&Audience::of_item(&leaf.item));
-        for (index, leaf) in leaves.iter().enumerate().skip(from as usize).filter(is_visible).take(wanted) {
+        let is_visible = |transaction: &&Transaction| self.sees(&Audience::of_transaction(transaction));
+        for transaction in transactions.iter().skip(from as usize).filter(is_visible).take(wanted) {
+            let leaf = transaction.leaf();
             bytes = bytes.saturating_add(leaf.item.bytes().len());
             if bytes > ANSWER_BYTES {
                 break;
             }
-            let path = path_bytes(&tree.path(index).unwrap_or_default());
-            items.push(pb::ProvenItem { leaf: encode_canonical(leaf), path });
+            let path = path_bytes(&tree.path(transaction.index as usize).unwrap_or_default());
+            items.push(pb::ProvenItem { leaf: encode_canonical(&leaf), path });
         }
         Ok(items)
     }

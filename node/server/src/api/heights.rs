@@ -18,7 +18,7 @@ use tonic::Status;
 use super::budget::Charge;
 use super::reads::{Cost, ReadPool};
 use crate::access::Rights;
-use crate::chain::{CertifiedView, ReadError, decode_stored, missing_data};
+use crate::chain::{CertifiedView, ReadError, decode_stored, missing_data, outbound_leaf};
 
 /// A page has at most 256 heights, so a stream that catches up delays the client's other streams only briefly.
 const HEIGHTS_MAX: usize = 256;
@@ -128,14 +128,15 @@ fn read_part(
         }
         *bytes += part.encoded_len();
     }
-    let items = if with_items { view.leaves(height)? } else { view.items_for(height, &leaves)? };
+    let items = if with_items { view.transactions(height)? } else { view.items_for(height, &leaves)? };
     let entries = leaves.len() + if with_items { items.len() } else { 0 };
     for index in sent..entries {
         let (list, entry) = match leaves.get(index) {
-            Some(leaf) => {
-                (&mut part.leaves, view.outbound_leaf(leaf, &items, decision.time_us.get() / 1000)?)
-            }
-            None => (&mut part.items, encode_canonical(&items[index - leaves.len()])),
+            Some(leaf) => (
+                &mut part.leaves,
+                outbound_leaf(leaf, &items, decision.time_us.get() / 1000)?.encode_to_vec(),
+            ),
+            None => (&mut part.items, encode_canonical(&items[index - leaves.len()].leaf())),
         };
         *bytes += entry.len() + FRAMING_BYTES;
         list.push(entry);

@@ -1,23 +1,23 @@
-//! The streaming `Load` call, which submits many events and reports the outcome of each.
+//! The streaming `Load` call, which submits many bundles and reports the outcome of each event.
 //!
-//! The node refuses or admits each event. The call reports an admitted event once this node has applied its
+//! The node refuses or admits each bundle whole. The call reports an admitted event once this node has applied its
 //! block, and the outcome is certified when `certified` reaches that height. The call omits non-final
-//! outcomes, because the event may still be decided. If the node drops an event, the call reports a refusal
-//! with the reason, and the client may resend the event.
+//! outcomes, because the event may still be decided. If the node drops a bundle, the call reports the final outcomes of
+//! its events and then a refusal with the reason. The client may resend the other events.
 //!
 //! If the client stops reading replies, the server stops reading its requests. After an interrupted call, the
 //! client can safely resend the same events.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_api::{pb, status};
 use cybermesh_engine::{Admitted, BlockOutcomes, Dropped, SUBMISSION_BYTES};
-use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::Bundle;
 use cybermesh_proto::{Code, Height, ItemId, Refusal};
 use cybermesh_state::is_final;
 use futures::stream::FuturesUnordered;
@@ -27,39 +27,72 @@ use tokio::time::{MissedTickBehavior, interval};
 use tonic::{Status, Streaming};
 
 use super::budget::Account;
+use super::items::decide_all;
 use super::reads::{Cost, ReadPool};
-use super::visibility::Audience;
-use crate::access::{ActiveGrant, Checked, Rights};
+use crate::access::Rights;
 use crate::chain::{CertifiedView, ReadError};
 
 /// One call has at most 32,768 events in flight, which is about 1.5 s at 20,000 events per second.
 const IN_FLIGHT_MAX: usize = 32 * 1024;
-/// Reading pauses when 8 MiB of events await admission, counted as the client's submission queue counts them.
+/// Reading pauses when 8 MiB of bundles await admission, counted as the client's submission queue counts them.
 /// One more full message still fits in that queue. The mempool bounds the admitted events.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
-/// A message has at most 8,192 events, or 512 bytes per event at the maximum size. Without this limit, tiny
-/// events would cost many times their size in memory.
-const EVENTS_MAX: usize = 8 * 1024;
-/// The budget charges 128 bytes per admitted event, for its number, its ID and their copies during a lookup.
-const WAITING_BYTES: usize = 128;
-/// One iteration handles up to 256 admission results, so that their refusals share a reply.
+/// A message has at most 8,192 bundles, or 512 bytes per bundle at the maximum size. Without this limit, tiny
+/// bundles would cost many times their size in memory.
+const BUNDLES_MAX: usize = 8 * 1024;
+/// The budget charges 192 bytes per admitted event, for its entry in the call and a copy during a lookup.
+const WAITING_BYTES: usize = 192;
+/// One iteration handles up to 256 admission results or dropped bundles, so that their refusals share a reply.
 const RESULTS_MAX: usize = 256;
 /// Outcomes come from the applied blocks. The call reads the journal only for events that the node knew before, after
 /// it has missed a block, and for events that have waited 5 s. A shorter wait would add work to an overloaded node.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An event of the call. The client may send one event in several bundles.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Sent {
+    id: ItemId,
+    /// The number of the event's bundle in the call.
+    number: u64,
+    /// The position in that bundle.
+    position: u32,
+}
+
+impl Sent {
+    /// Returns the range of all copies of an event.
+    fn copies(id: ItemId) -> RangeInclusive<Self> {
+        Self { id, number: 0, position: 0 }..=Self { id, number: u64::MAX, position: u32::MAX }
+    }
+
+    fn report(self, outcome: u16, applied: &mut pb::Applied) {
+        applied.numbers.push(self.number);
+        applied.positions.push(self.position);
+        applied.outcomes.push(outcome.into());
+    }
+}
+
+/// A bundle that awaits admission.
+#[derive(Clone, Copy)]
+struct Queued {
+    number: u64,
+    events: usize,
+    bytes: usize,
+}
 
 /// The progress of one `Load` call.
 #[derive(Default)]
 struct LoadState {
     /// Whether the client has closed its request stream.
     input_closed: bool,
-    /// The number and total size of the events that await admission.
+    /// The number of events that await admission, and the size of their bundles.
     submitted: usize,
     bytes: usize,
-    /// The admitted events without a final outcome, each with its number in the call.
-    waiting: BTreeSet<(ItemId, u64)>,
+    /// The admitted events without a final outcome, each with the ID of its bundle.
+    waiting: BTreeMap<Sent, ItemId>,
     /// The waiting events whose outcome may already be in the journal.
-    to_look_up: Vec<(ItemId, u64)>,
+    to_look_up: Vec<Sent>,
+    /// The notices of dropped bundles, which wait until the outcomes before them are reported.
+    dropped: Vec<Dropped>,
     next: u64,
     /// The newest height at which an event of this call got its final outcome.
     last_outcome_height: Height,
@@ -101,17 +134,13 @@ pub(super) async fn run(
             Some(first) = admissions.next(), if !admissions.is_empty() => {
                 let ready = std::iter::from_fn(|| admissions.next().now_or_never().flatten());
                 let results = std::iter::once(first).chain(ready).take(RESULTS_MAX);
-                let refused = results.filter_map(|(number, bytes, answer)| load.on_admission(number, bytes, answer));
+                let refused = results.filter_map(|(queued, answer)| load.on_admission(queued, answer));
                 let Some(reply) = refusals(refused.collect()) else { continue };
-                Ok(reply)
-            }
-            Ok(dropped) = dropped_rx.recv() => {
-                let Some(reply) = refusals(load.on_dropped(dropped, &mut dropped_rx)) else { continue };
                 Ok(reply)
             }
             block = outcomes.recv() => {
                 if matches!(block, Err(broadcast::error::RecvError::Lagged(_))) {
-                    load.to_look_up = load.waiting.iter().copied().collect();
+                    load.to_look_up = load.waiting.keys().copied().collect();
                 }
                 let Some(applied) = block.ok().and_then(|block| load.on_block(&block)) else { continue };
                 Ok(pb::LoadReply { applied: vec![applied], ..pb::LoadReply::default() })
@@ -120,6 +149,15 @@ pub(super) async fn run(
                 Ok(applied) if applied.is_empty() => continue,
                 applied => applied.map(|applied| pb::LoadReply { applied, ..pb::LoadReply::default() }),
             },
+            () = std::future::ready(()), if !load.dropped.is_empty() => {
+                let Some(reply) = refusals(load.report_dropped()) else { continue };
+                Ok(reply)
+            }
+            Ok(first) = dropped_rx.recv() => {
+                let ready = std::iter::from_fn(|| dropped_rx.try_recv().ok());
+                load.dropped.extend(std::iter::once(first).chain(ready).take(RESULTS_MAX));
+                continue;
+            }
             _ = lookups.tick(), if !load.waiting.is_empty() => {
                 load.mark_overdue();
                 continue;
@@ -133,7 +171,7 @@ pub(super) async fn run(
                 && account.is_open()
                 && (load.submitted == 0 || (reads.engine.has_capacity(account.client) && account.can_spare(0)))
             => match request {
-                Ok(Some(request)) => match submit(&reads, &rights, &mut load, request.events).await {
+                Ok(Some(request)) => match submit(&reads, &rights, &mut load, request.bundles).await {
                     Ok(submitted) => {
                         admissions.extend(submitted);
                         continue;
@@ -159,75 +197,35 @@ pub(super) async fn run(
     }
 }
 
-/// Queues the events of one message that lie within the client's grants. Each future gives an event's number, its size
-/// and the result of its admission.
+/// Queues the bundles of one message that lie within the client's grants. Each future gives the result of an admission.
 async fn submit(
     reads: &ReadPool,
     rights: &Rights,
     load: &mut LoadState,
-    events: Vec<Vec<u8>>,
-) -> Result<Vec<impl Future<Output = (u64, usize, Result<Admitted, Refusal>)> + use<>>, Refusal> {
-    if events.len() > EVENTS_MAX {
+    bundles: Vec<Vec<u8>>,
+) -> Result<Vec<impl Future<Output = (Queued, Result<Admitted, Refusal>)> + use<>>, Refusal> {
+    if bundles.len() > BUNDLES_MAX {
         return Err(Refusal::new(
             Code::ApiArgument,
-            format!("events: a message may contain at most {EVENTS_MAX}"),
+            format!("bundles: a message may contain at most {BUNDLES_MAX}"),
         ));
     }
     let checked = rights.check().await?;
-    let decisions = decide_all(rights, &checked, &events)?;
-    let enqueue = |(event, allowed): (Vec<u8>, Result<(), Refusal>)| {
-        let bytes = event.len().saturating_add(SUBMISSION_BYTES);
-        let number = load.register(bytes);
-        // The event stays in the queue even if this call ends.
-        let pending = allowed.and_then(|()| reads.engine.enqueue(rights.client(), ItemKind::Event, event));
+    let decisions = decide_all(rights, &checked, &bundles)?;
+    let enqueue = |(bundle, allowed): (Vec<u8>, Result<(), Refusal>)| {
+        let queued =
+            load.register(Bundle::count_events(&bundle), bundle.len().saturating_add(SUBMISSION_BYTES));
+        // The bundle stays in the queue even if this call ends.
+        let pending = allowed.and_then(|()| reads.engine.enqueue(rights.client(), ItemKind::Event, bundle));
         async move {
             let admitted = match pending {
                 Ok(pending) => cybermesh_engine::answer(pending).await,
                 Err(refusal) => Err(refusal),
             };
-            (number, bytes, admitted)
+            (queued, admitted)
         }
     };
-    Ok(events.into_iter().zip(decisions).map(enqueue).collect())
-}
-
-/// Decides about each event of a message. The audit log gets one line for each deciding grant, and one for all refused
-/// events. A line has the number of its events, the IDs of the first and the last one, and the tenant of the first.
-fn decide_all(
-    rights: &Rights,
-    checked: &Checked,
-    events: &[Vec<u8>],
-) -> Result<Vec<Result<(), Refusal>>, Refusal> {
-    // A grant without limits covers every event, so the node need not decode them here.
-    let is_unlimited = checked.grants.allow(Permission::Submit, Label::Everything);
-    let audience = |event: &[u8]| {
-        if is_unlimited { Audience::ANY_SUBMISSION } else { Audience::of_submission(ItemKind::Event, event) }
-    };
-    let mut decisions = Vec::new();
-    let mut lines: Vec<(Option<&ActiveGrant>, Vec<&[u8]>)> = Vec::new();
-    for event in events.iter().map(Vec::as_slice) {
-        let decision = checked.grants.decide(Permission::Submit, audience(event).label());
-        let grant = decision.as_ref().ok().copied();
-        match lines.iter_mut().find(|(known, _)| *known == grant) {
-            Some((_, events)) => events.push(event),
-            None => lines.push((grant, vec![event])),
-        }
-        decisions.push(decision.map(drop));
-    }
-    for (grant, events) in lines {
-        let (Some(first), Some(last)) = (events.first(), events.last()) else { continue };
-        rights.set_object(format!("events: {}, first {}, last {}", events.len(), id_of(first), id_of(last)));
-        let recorded = rights.decide(checked, Permission::Submit, audience(first).label());
-        // A refused event reports its own refusal, and does not end the call.
-        if grant.is_some() {
-            recorded?;
-        }
-    }
-    Ok(decisions)
-}
-
-fn id_of(event: &[u8]) -> String {
-    SignedEvent::decode(event).map_or_else(|_| "invalid".to_owned(), |event| event.id().to_string())
+    Ok(bundles.into_iter().zip(decisions).map(enqueue).collect())
 }
 
 impl LoadState {
@@ -246,53 +244,44 @@ impl LoadState {
             && self.reported_height >= self.last_outcome_height
     }
 
-    /// Counts a new event as awaiting admission and returns its number.
-    const fn register(&mut self, bytes: usize) -> u64 {
-        self.submitted = self.submitted.saturating_add(1);
+    /// Numbers a new bundle, and counts it as awaiting admission.
+    const fn register(&mut self, events: usize, bytes: usize) -> Queued {
+        self.submitted = self.submitted.saturating_add(events);
         self.bytes = self.bytes.saturating_add(bytes);
         let number = self.next;
         self.next = self.next.saturating_add(1);
-        number
+        Queued { number, events, bytes }
     }
 
-    fn on_admission(
-        &mut self,
-        number: u64,
-        bytes: usize,
-        answer: Result<Admitted, Refusal>,
-    ) -> Option<pb::Refused> {
-        self.submitted = self.submitted.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(bytes);
-        match answer {
-            Ok(received) => {
-                self.waiting.insert((received.id, number));
-                if received.known {
-                    self.to_look_up.push((received.id, number));
-                }
-                None
+    fn on_admission(&mut self, queued: Queued, answer: Result<Admitted, Refusal>) -> Option<pb::Refused> {
+        self.submitted = self.submitted.saturating_sub(queued.events);
+        self.bytes = self.bytes.saturating_sub(queued.bytes);
+        let admitted = match answer {
+            Ok(admitted) => admitted,
+            Err(refusal) => return Some(status::refused(queued.number, refusal)),
+        };
+        for (position, id) in (0..).zip(admitted.ids) {
+            let sent = Sent { id, number: queued.number, position };
+            self.waiting.insert(sent, admitted.id);
+            if admitted.known {
+                self.to_look_up.push(sent);
             }
-            Err(refusal) => Some(status::refused(number, refusal)),
         }
+        None
     }
 
-    /// Drains the drop notifications, and reports each dropped event of this call as a refusal.
-    fn on_dropped(
-        &mut self,
-        first: Dropped,
-        dropped_rx: &mut broadcast::Receiver<Dropped>,
-    ) -> Vec<pb::Refused> {
-        let mut ours = Vec::new();
-        for Dropped { id, reason } in
-            std::iter::once(first).chain(std::iter::from_fn(|| dropped_rx.try_recv().ok()))
-        {
-            ours.extend(self.take(id).map(|number| status::refused(number, reason.clone())));
+    /// Reports each dropped bundle of this call as a refusal. An event keeps waiting in any other bundle that contains it.
+    fn report_dropped(&mut self) -> Vec<pb::Refused> {
+        let mut refused = Vec::new();
+        for Dropped { id, ids, reason } in std::mem::take(&mut self.dropped) {
+            let mut numbers = BTreeSet::new();
+            for event in ids {
+                let lost = self.waiting.extract_if(Sent::copies(event), |_, bundle| *bundle == id);
+                numbers.extend(lost.map(|(sent, _)| sent.number));
+            }
+            refused.extend(numbers.into_iter().map(|number| status::refused(number, reason.clone())));
         }
-        ours
-    }
-
-    /// Removes an event from the waiting events, and returns the numbers under which the client sent it.
-    fn take(&mut self, id: ItemId) -> impl Iterator<Item = u64> {
-        self.waiting.extract_if((id, 0)..=(id, u64::MAX), |_| true).map(|(_, number)| number)
+        refused
     }
 
     /// Removes the waiting events to which a block has given a final outcome, and returns these outcomes.
@@ -300,7 +289,7 @@ impl LoadState {
         let mut applied = pb::Applied { height: block.height.get(), ..pb::Applied::default() };
         // The loop takes the shorter list, so that many idle calls cost little.
         let ids: Vec<_> = if self.waiting.len() < block.outcomes.len() {
-            self.waiting.iter().map(|(id, _)| *id).collect()
+            self.waiting.keys().map(|sent| sent.id).collect()
         } else {
             block.outcomes.keys().copied().collect()
         };
@@ -308,11 +297,12 @@ impl LoadState {
             let Some(&outcome) = block.outcomes.get(&id) else { continue };
             // The journal has the first outcome of a duplicate.
             if outcome == Code::EventSeqUsed.number() {
-                self.to_look_up.extend(self.waiting.range((id, 0)..=(id, u64::MAX)));
+                self.to_look_up.extend(self.waiting.range(Sent::copies(id)).map(|(sent, _)| *sent));
                 continue;
             }
-            applied.numbers.extend(self.take(id));
-            applied.outcomes.resize(applied.numbers.len(), outcome.into());
+            for (sent, _) in self.waiting.extract_if(Sent::copies(id), |_, _| true) {
+                sent.report(outcome, &mut applied);
+            }
         }
         if applied.numbers.is_empty() {
             return None;
@@ -324,16 +314,20 @@ impl LoadState {
     /// Marks the events that already waited at the previous call for a lookup.
     fn mark_overdue(&mut self) {
         let below = std::mem::replace(&mut self.looked_up_at, self.next);
-        self.to_look_up = self.waiting.iter().copied().filter(|(_, number)| *number < below).collect();
+        self.to_look_up = self.waiting.keys().copied().filter(|sent| sent.number < below).collect();
     }
 
     /// Removes the marked events that have a final outcome in the journal, and returns their outcomes.
     async fn look_up(&mut self, reads: &ReadPool, rights: &Rights) -> Result<Vec<pb::Applied>, Status> {
         let mut marked = std::mem::take(&mut self.to_look_up);
-        marked.retain(|event| self.waiting.contains(event));
+        marked.retain(|sent| self.waiting.contains_key(sent));
+        // An event can be marked twice, but has one outcome.
+        marked.sort_unstable();
+        marked.dedup();
         let outcomes = reads.run(rights, Cost::Rows, move |view| view.final_outcomes(&marked)).await?;
-        let found: BTreeSet<_> = outcomes.iter().flat_map(|applied| &applied.numbers).collect();
-        self.waiting.retain(|(_, number)| !found.contains(number));
+        let found: BTreeSet<_> =
+            outcomes.iter().flat_map(|applied| applied.numbers.iter().zip(&applied.positions)).collect();
+        self.waiting.retain(|sent, _| !found.contains(&(&sent.number, &sent.position)));
         let heights = outcomes.iter().map(|applied| Height::new(applied.height));
         self.last_outcome_height = heights.fold(self.last_outcome_height, Height::max);
         Ok(outcomes)
@@ -351,15 +345,15 @@ fn refusals(refused: Vec<pb::Refused>) -> Option<pb::LoadReply> {
 impl CertifiedView {
     /// Returns the final outcomes of the given items, grouped by height. The outcomes need not be certified
     /// yet.
-    fn final_outcomes(&self, waiting: &[(ItemId, u64)]) -> Result<Vec<pb::Applied>, ReadError> {
+    fn final_outcomes(&self, waiting: &[Sent]) -> Result<Vec<pb::Applied>, ReadError> {
         let state = &self.engine.state;
         let mut blocks = BTreeMap::new();
         let mut outcomes = BTreeMap::new();
         // A block appears in the journal shortly before the head advances, so the loop ignores positions
         // above the head.
         let newest = state.newest().height;
-        for (id, number) in waiting {
-            let positions = state.positions_of(id)?;
+        for sent in waiting {
+            let positions = state.positions_of(&sent.id)?;
             let Some(position) = positions.into_iter().find(|position| position.height <= newest) else {
                 continue;
             };
@@ -372,8 +366,7 @@ impl CertifiedView {
             let height = position.height.get();
             let applied: &mut pb::Applied = outcomes.entry(height).or_default();
             applied.height = height;
-            applied.numbers.push(*number);
-            applied.outcomes.push(item.outcome.into());
+            sent.report(item.outcome, applied);
         }
         Ok(outcomes.into_values().collect())
     }
@@ -385,29 +378,54 @@ mod tests {
 
     use super::*;
 
+    fn id(byte: u8) -> ItemId {
+        ItemId(Digest::new([byte; 32]))
+    }
+
+    fn admit(load: &mut LoadState, bundle: u8, events: impl IntoIterator<Item = u8>, known: bool) {
+        let ids: Vec<_> = events.into_iter().map(id).collect();
+        let queued = load.register(ids.len(), 0);
+        assert!(load.on_admission(queued, Ok(Admitted { id: id(bundle), ids, known })).is_none());
+    }
+
     #[test]
     fn reading_pauses_at_byte_and_event_limits() {
         let mut load = LoadState::default();
-        let received = Admitted { id: ItemId(Digest::ZERO), known: false };
-        assert_eq!([load.register(BYTES_MAX - 1), load.register(1)], [0, 1]);
+        let large = load.register(1, BYTES_MAX);
         assert!(!load.can_read(), "8 MiB wait to be admitted");
-        assert!(load.on_admission(0, BYTES_MAX - 1, Ok(received)).is_none());
-        assert!(load.can_read());
-        for number in 2..IN_FLIGHT_MAX as u64 {
-            assert!(load.can_read());
-            assert_eq!(load.register(0), number);
-            load.on_admission(number, 0, Ok(received));
+        assert!(load.on_admission(large, Err(Refusal::new(Code::EventTooLarge, ""))).is_some());
+        for _ in 1..IN_FLIGHT_MAX / 256 {
+            admit(&mut load, 0, 0..=u8::MAX, false);
         }
+        assert!(load.can_read());
+        load.register(256, 0);
         assert!(!load.can_read(), "32,768 events have no outcome");
     }
 
     #[test]
-    fn only_a_resent_event_is_looked_up_at_once() {
+    fn only_a_resent_bundle_is_looked_up_at_once() {
         let mut load = LoadState::default();
-        let id = ItemId(Digest::ZERO);
-        load.on_admission(0, 0, Ok(Admitted { id, known: false }));
-        load.on_admission(1, 0, Ok(Admitted { id, known: true }));
-        assert_eq!(load.to_look_up, [(id, 1)]);
+        admit(&mut load, 1, [1], false);
+        admit(&mut load, 1, [1], true);
+        assert_eq!(load.to_look_up, [Sent { id: id(1), number: 1, position: 0 }]);
+    }
+
+    #[test]
+    fn dropped_bundle_is_refused_once_and_its_events_still_wait_in_another_bundle() {
+        let mut load = LoadState::default();
+        admit(&mut load, 100, [1, 2, 3], false);
+        admit(&mut load, 101, [3, 4], false);
+        let decide = |load: &mut LoadState, events: &[u8]| {
+            let outcomes = events.iter().map(|event| (id(*event), 1)).collect();
+            let applied = load.on_block(&BlockOutcomes { height: Height::new(1), outcomes }).unwrap();
+            (applied.numbers, applied.positions)
+        };
+        assert_eq!(decide(&mut load, &[1]), (vec![0], vec![0]));
+        let reason = Refusal::new(Code::MempoolFull, "");
+        load.dropped.push(Dropped { id: id(100), ids: vec![id(2), id(3)], reason: reason.clone() });
+        assert_eq!(load.report_dropped(), [status::refused(0, reason)]);
+        assert_eq!(decide(&mut load, &[3, 4]), (vec![1, 1], vec![0, 1]));
+        assert!(load.waiting.is_empty());
     }
 
     #[test]

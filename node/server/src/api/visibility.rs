@@ -6,11 +6,12 @@ use cybermesh_executor::chain::Topic;
 use cybermesh_executor::rows::Space;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
-use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::message::pb::control::v1::{AgentRecord, DeadLetter, PolicyRule, Reputation};
+use cybermesh_proto::event::{BareEvent, SignedEvent};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, PolicyRule, Reputation};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_state::store::Transaction;
 use prost::Message as _;
 
 use super::needs::SNAPSHOT;
@@ -53,8 +54,6 @@ const UNKNOWN: Audience = Audience::fixed(&[Permission::Events], Label::Everythi
 impl Audience {
     /// The audience of decisions.
     pub(super) const CHAIN: Self = CHAIN;
-    /// The clients that may submit every event.
-    pub(super) const ANY_SUBMISSION: Self = Self::fixed(&[Permission::Submit], Label::Everything);
 
     const fn fixed(permissions: &'static [Permission], label: Label<'static>) -> Self {
         Self { permissions, owner: Owner::Fixed(label) }
@@ -97,43 +96,38 @@ impl Audience {
         (closest.or(self.permissions.first()).copied().unwrap_or(Permission::Audit), self.label())
     }
 
-    /// Returns the audience of an item of a block.
-    pub(super) fn of_item(item: &Item) -> Self {
-        Self::of_bytes(item.kind(), item.bytes())
+    /// Returns the audience of one event or another item. The other events of a bundle have audiences of their own.
+    pub(super) fn of_transaction(transaction: &Transaction) -> Self {
+        match transaction.kind() {
+            ItemKind::Event | ItemKind::Redrive => {
+                transaction.event().map_or(UNKNOWN, |event| Self::of_event(&event))
+            }
+            ItemKind::Governance => AUDIT,
+            ItemKind::Evidence | ItemKind::Report => NODE,
+        }
     }
 
-    fn of_bytes(kind: ItemKind, bytes: &[u8]) -> Self {
-        let event = match kind {
-            ItemKind::Event => SignedEvent::decode(bytes),
-            ItemKind::Redrive => SignedRedrive::decode(bytes).map(|redrive| redrive.origin().clone()),
-            ItemKind::Governance => return AUDIT,
-            ItemKind::Evidence | ItemKind::Report => return NODE,
-        };
-        let Ok(signed) = event else { return UNKNOWN };
-        let event = signed.event();
+    fn of_event(event: &BareEvent) -> Self {
+        let event = event.event();
         let (tenant, device) = (event.tenant.clone(), event.device_id.clone());
         let owner = Owner::Event { tenant, clearance: event.clearance, layer: event.layer, device };
         Self { permissions: &[Permission::Events], owner }
     }
 
-    /// Returns the clients that may submit an item. Signatures authorize an item that contains no event, and
-    /// admission refuses an undecodable one, so every submitter may send these.
-    pub(super) fn of_submission(kind: ItemKind, bytes: &[u8]) -> Self {
-        let owner = match Self::of_bytes(kind, bytes).owner {
+    /// Returns the clients that may submit the transaction that has this audience.
+    pub(super) fn submitters(&self) -> Self {
+        let owner = match &self.owner {
             Owner::Fixed(_) | Owner::Proposals(_) | Owner::Snapshot => Owner::Fixed(Label::Common),
-            owner @ (Owner::Tenant(_) | Owner::Event { .. }) => owner,
+            owner @ (Owner::Tenant(_) | Owner::Event { .. }) => owner.clone(),
         };
         Self { permissions: &[Permission::Submit], owner }
     }
 
     /// Returns the audience of an outbound record. `item` is the item that the record describes, if any.
-    pub(super) fn of_record(topic: Topic, value: &[u8], item: Option<&Item>) -> Self {
+    pub(super) fn of_record(topic: Topic, value: &[u8], item: Option<&Transaction>) -> Self {
         match topic {
-            // The dead letter of a denied event is stored whole, and refers to no item.
-            Topic::Dlq if item.is_none() => DeadLetter::decode(value)
-                .map_or(UNKNOWN, |dead_letter| Self::of_bytes(ItemKind::Event, &dead_letter.original)),
-            Topic::Events | Topic::Dlq => item.map_or(UNKNOWN, Self::of_item),
-            Topic::Evidence => item.map_or(NODE, Self::of_item),
+            Topic::Events | Topic::Dlq => item.map_or(UNKNOWN, Self::of_transaction),
+            Topic::Evidence => item.map_or(NODE, Self::of_transaction),
             Topic::Policy => PolicyRule::decode(value).map_or(UNKNOWN, |rule| Self::of_rule(&rule.scope)),
             Topic::Reputation => {
                 Reputation::decode(value).map_or(UNKNOWN, |score| Self::of_score(&score.scope))
@@ -195,7 +189,7 @@ impl Audience {
             | Space::Epochs
             | Space::Administrators
             | Space::Keys
-            | Space::Bundles
+            | Space::KeyLists
             | Space::KeyParts
             | Space::Quarantines
             | Space::Seen
@@ -212,5 +206,46 @@ impl Audience {
         };
         // These spaces have no rows in a tenant's scope, but a proof of that would show which subtrees the tenant has.
         if scope == ALL_TENANTS { common } else { UNKNOWN }
+    }
+}
+
+/// The object on which a client's right to submit an item depends.
+pub(super) struct Submitted {
+    owner: Audience,
+    /// The index of the deciding event, and the number of events in its bundle.
+    place: Option<(u8, usize)>,
+}
+
+impl Submitted {
+    /// The object that stands for every event.
+    pub(super) const ANY: Self = Self { owner: UNKNOWN, place: None };
+
+    /// Chooses the first event of a bundle that the grants do not cover, or else one with the highest clearance.
+    ///
+    /// Signatures authorize an item that contains no event, and admission refuses an undecodable or oversized one, so
+    /// every submitter may send these.
+    pub(super) fn of(item: Option<&Item>, grants: &Grants) -> Self {
+        let Some(bundle) = item.and_then(Item::bundle) else {
+            let redriven = item.filter(|item| item.kind() == ItemKind::Redrive).and_then(Item::event);
+            return Self { owner: redriven.map_or(CHAIN, |event| Audience::of_event(&event)), place: None };
+        };
+        let events = bundle.events();
+        let is_covered =
+            |event: &SignedEvent| grants.allow(Permission::Submit, Audience::of_event(event).label());
+        let highest = events.iter().max_by_key(|event| event.event().clearance).unwrap_or(bundle.first());
+        let deciding = events.iter().find(|event| !is_covered(event)).unwrap_or(highest);
+        Self { owner: Audience::of_event(deciding), place: Some((deciding.index(), events.len())) }
+    }
+
+    pub(super) fn label(&self) -> Label<'_> {
+        self.owner.label()
+    }
+
+    /// Names the deciding event in a refusal for the limits of a grant.
+    pub(super) fn blame(&self, refusal: Refusal) -> Refusal {
+        match self.place {
+            Some((index, count)) if refusal.code == Code::AuthzDenyLimits => refusal.at_event(index, count),
+            Some(_) | None => refusal,
+        }
     }
 }

@@ -121,7 +121,7 @@ impl Reporter {
         let Some(EpochRow { set, .. }) = read::<EpochRow>(&state, &keys::epoch(decision.epoch))? else {
             return Ok(None);
         };
-        let own_key = self.keys.bundle().key(Algorithm::Ed25519);
+        let own_key = self.keys.key_list().key(Algorithm::Ed25519);
         let position = set.iter().position(|member| Some(member.ed25519.0.as_slice()) == own_key);
         let Some(author) = position.and_then(ValidatorIndex::new) else { return Ok(None) };
         let key = keys::by_validator(Space::Reported, set.get(author)?);

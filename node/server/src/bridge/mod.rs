@@ -1,12 +1,12 @@
 //! The node's side of its bridge, the process that connects the node with Kafka. `docs/concepts/bus.md` describes the
 //! protocol.
 //!
-//! **Guarantees**: consensus never waits for the bridge. The node does not trust the bridge: events pass admission,
+//! **Guarantees**: consensus never waits for the bridge. The node does not trust the bridge: bundles pass admission,
 //! and every message, read and report is bounded. A node serves one bridge at a time, and a new one replaces the old.
 //!
 //! | modules | content |
 //! |---|---|
-//! | `session`, `standing`, `outcomes` | the call that carries events, blocks and reports, and the lookup of outcomes |
+//! | `session`, `standing`, `outcomes` | the call that carries bundles, blocks and reports, and the lookup of outcomes |
 //! | `outbox`, `spool`, `fetch` | the records for Kafka, also those from before the node's snapshot |
 //! | `state`, `positions`, `kept`, `metrics` | the reports, the file with the positions, and the heights that wait for Kafka |
 //! | `child` | the supervisor of a bridge that the node starts |
@@ -84,7 +84,7 @@ impl BridgeService {
             .max_encoding_message_size(ANSWER_BYTES_MAX);
         let Some(principal) = apart else { return Routes::new(server) };
         Routes::new(InterceptedService::new(server, move |request: Request<()>| {
-            let note = "kafka.bridge_apart names another principal as the bridge of this node";
+            let note = "kafka.bridge_apart names another principal as the bridge of this node; use that principal's certificate, or change the setting";
             let refusal = match request.extensions().get::<Rights>() {
                 Some(rights) if rights.identity().principal == principal => return Ok(request),
                 Some(rights) => {

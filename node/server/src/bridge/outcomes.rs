@@ -1,6 +1,6 @@
 //! Tells the bridge which events have a certified final outcome, also if the node no longer keeps that outcome.
 
-use cybermesh_api::pb;
+use cybermesh_api::pb::{self, Finality};
 use cybermesh_executor::is_used_by;
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{KeyRow, ProducerId, Space, keys, read};
@@ -15,21 +15,36 @@ pub(super) fn look_up(
     view: &CertifiedView,
     events: &[pb::EventName],
 ) -> Result<pb::OutcomesReply, ReadError> {
-    let is_final = events.iter().map(|event| despite_pruning(|| is_decided(view, event)));
-    Ok(pb::OutcomesReply { is_final: is_final.collect::<Result<_, _>>()? })
+    let found = events.iter().map(|event| despite_pruning(|| finality(view, event)).map(i32::from));
+    Ok(pb::OutcomesReply { events: found.collect::<Result<_, _>>()? })
 }
 
-fn is_decided(view: &CertifiedView, event: &pb::EventName) -> Result<bool, ReadError> {
+fn finality(view: &CertifiedView, event: &pb::EventName) -> Result<Finality, ReadError> {
     let (Some(id), Some(kid)) = (Digest::from_slice(&event.id), Digest::from_slice(&event.producer)) else {
         return Err(Refusal::new(Code::ApiArgument, "events: id and producer must have 32 bytes").into());
     };
-    let has_outcome = view.certified_outcome(&ItemId(id))?.is_some_and(|(_, outcome)| is_final(outcome));
-    Ok(has_outcome || is_pruned(view, ItemId(id), Kid(kid), event)?)
+    let (id, kid) = (ItemId(id), Kid(kid));
+    let outcome = view.certified_outcome(&id)?.map(|(_, outcome)| outcome);
+    Ok(match outcome {
+        Some(outcome) if outcome == Code::EventSeqUsed.number() => {
+            if is_pruned(view, id, kid, event)? {
+                Finality::Decided
+            } else {
+                Finality::SeqUsed
+            }
+        }
+        Some(outcome) if is_final(outcome) => Finality::Decided,
+        // An outcome that waits for its certificate is not pruned.
+        _ if is_pruned(view, id, kid, event)? && !view.engine.state.has_final_outcome(&id)? => {
+            Finality::Decided
+        }
+        _ => Finality::Open,
+    })
 }
 
 /// Returns whether the event may have an outcome that this node does not keep: a pruned outcome, or one
 /// from before a snapshot or from a continued chain. Such an event is not newer than the oldest outcome,
-/// and its sequence number is used although no applied block has an outcome for it.
+/// and its sequence number is used.
 fn is_pruned(view: &CertifiedView, id: ItemId, kid: Kid, event: &pb::EventName) -> Result<bool, ReadError> {
     let state = &view.engine.state;
     let genesis = view.engine.genesis.genesis();
@@ -43,14 +58,12 @@ fn is_pruned(view: &CertifiedView, id: ItemId, kid: Kid, event: &pb::EventName) 
     let producer = ProducerId { tenant: key.tenant.as_str(), kid };
     let parameters = read::<Parameters>(&rows, &keys::single(Space::Parameters))?.unwrap_or_default();
     let is_old = event.created_at_ms <= (kept_since.get() / 1000).saturating_add(parameters.ahead_ms);
-    let is_spent = if is_old {
+    Ok(if is_old {
         is_used(&rows, producer, event.stream, event.seq)?
     } else {
         // An event that ended as `event.dated_ahead` looks new, so only its mark identifies it.
         is_used_by(&rows, producer, event.stream, event.seq, id)?
-    };
-    // An outcome that waits for its certificate is not pruned.
-    Ok(is_spent && !state.has_final_outcome(&id)?)
+    })
 }
 
 /// Repeats a read of the oldest data until no step of pruning overtakes it. The error would end the bridge.

@@ -1,4 +1,4 @@
-//! One `Attach` call, which takes the bridge's events and reports, and tells the bridge about admission and blocks.
+//! One `Attach` call, which takes the bridge's bundles and reports, and tells the bridge about admission and blocks.
 //!
 //! If the bridge stops reading replies, the node stops reading its requests. The engine never waits for the call.
 
@@ -21,9 +21,9 @@ use super::standing::Membership;
 use super::state::BridgeState;
 use crate::access::NodeName;
 
-/// A message has at most 8,192 events, and the node reads no message while as many wait for admission. The bridge's
+/// A message has at most 8,192 bundles, and the node reads no message while as many wait for admission. The bridge's
 /// queue in the engine limits their bytes.
-const EVENTS_MAX: usize = 8 * 1024;
+const BUNDLES_MAX: usize = 8 * 1024;
 /// An idle node ticks 4 times a second, so that a takeover is at most 250 ms late.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// After a full block, the chain counts as idle only after 2 s without a block, because a busy chain is slow, too.
@@ -36,7 +36,7 @@ pub(super) struct Session {
     membership: Membership,
     /// The last standing that the bridge has got.
     standing: pb::Standing,
-    /// The number of events that admission has answered.
+    /// The number of bundles that admission has answered.
     answered: u64,
     /// The time from which the chain counts as idle, unless another block comes.
     idle_from: Instant,
@@ -80,12 +80,12 @@ impl Session {
                     let ready = std::iter::from_fn(|| admissions.next().now_or_never().flatten());
                     std::iter::once(first).chain(ready).for_each(|answer| self.on_answer(answer, &mut reply));
                 }
-                // The bridge's timer submits an event again whose drop the call has missed.
+                // The bridge's timer submits a bundle again whose drop the call has missed.
                 Ok(first) = dropped.recv() => {
-                    let ready = std::iter::from_fn(|| dropped.try_recv().ok()).take(EVENTS_MAX);
-                    reply.dropped = std::iter::once(first).chain(ready).map(dropped_event).collect();
+                    let ready = std::iter::from_fn(|| dropped.try_recv().ok()).take(BUNDLES_MAX);
+                    reply.dropped = std::iter::once(first).chain(ready).map(dropped_bundle).collect();
                 }
-                request = requests.message(), if admissions.len() < EVENTS_MAX => {
+                request = requests.message(), if admissions.len() < BUNDLES_MAX => {
                     admissions.extend(self.on_request(request?.ok_or_else(ended)?)?.into_iter().map(admission));
                 }
             }
@@ -98,20 +98,20 @@ impl Session {
         pb::Welcome { genesis, node: name.name.clone(), positions, duty_since_ms }
     }
 
-    /// Hands over the report, and queues the events for admission.
+    /// Hands over the report, and queues the bundles for admission.
     fn on_request(
         &self,
         request: pb::AttachRequest,
     ) -> Result<Vec<Result<PendingAdmission, Refusal>>, Status> {
-        if request.events.len() > EVENTS_MAX {
-            let note = format!("events: a message may contain at most {EVENTS_MAX}");
+        if request.bundles.len() > BUNDLES_MAX {
+            let note = format!("bundles: a message may contain at most {BUNDLES_MAX}");
             return Err(status::from_refusal(&Refusal::new(Code::ApiArgument, note)));
         }
         if request.report.is_some_and(|report| !self.state.on_report(report)) {
             return Err(Status::aborted("Kafka may lack older records, so the bridge must start again"));
         }
-        let enqueue = |event| self.reads.engine.enqueue(Submitter::Bus, ItemKind::Event, event);
-        Ok(request.events.into_iter().map(enqueue).collect())
+        let enqueue = |bundle| self.reads.engine.enqueue(Submitter::Bus, ItemKind::Event, bundle);
+        Ok(request.bundles.into_iter().map(enqueue).collect())
     }
 
     fn on_answer(&mut self, answer: Result<Admitted, Refusal>, reply: &mut pb::AttachReply) {
@@ -180,9 +180,9 @@ fn ended() -> Status {
     Status::cancelled("the bridge has ended the call")
 }
 
-fn dropped_event(Dropped { id, reason }: Dropped) -> pb::DroppedEvent {
+fn dropped_bundle(Dropped { id, reason, .. }: Dropped) -> pb::DroppedBundle {
     let (code, note) = (reason.code.number().into(), reason.note.into_owned());
-    pb::DroppedEvent { id: id.0.as_bytes().to_vec(), code, note }
+    pb::DroppedBundle { id: id.0.as_bytes().to_vec(), code, note }
 }
 
 fn certified_block(block: AppliedBlock) -> pb::CertifiedBlock {

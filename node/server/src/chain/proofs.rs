@@ -6,9 +6,10 @@
 
 use cybermesh_proto::consensus::{Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
-use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
+use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt};
 use cybermesh_proto::wire::{Blob, List, encode_canonical};
-use cybermesh_proto::{Count, Epoch, Height, ItemId};
+use cybermesh_proto::{Epoch, Height, ItemId};
+use cybermesh_state::store::Transaction;
 use cybermesh_state::{ItemPosition, StateError};
 
 use super::{CertifiedView, ReadError, decode_stored, missing_data};
@@ -143,18 +144,30 @@ impl CertifiedView {
         List::new(all).ok_or_else(|| missing_data("a receipt within the limit on epoch changes"))
     }
 
-    /// Returns the item at `position` with its outcome.
-    pub(crate) fn item_at(&self, position: ItemPosition) -> Result<TxLeaf, ReadError> {
-        let lost = || missing_data(format!("item {} of height {}", position.index, position.height));
-        let found = self.engine.state.item(position.height, position.index)?.ok_or_else(lost)?;
-        let item = self.engine.payload.item(&found.batch.id, found.index_in_batch)?.ok_or_else(lost)?;
-        let index = Count::new(position.index.into());
-        Ok(TxLeaf { index, author: found.batch.author, outcome: found.outcome, item })
+    /// Returns the transaction at `position`.
+    pub(crate) fn transaction(&self, position: ItemPosition) -> Result<Transaction, ReadError> {
+        self.transaction_near(position, None)
     }
 
-    /// Returns the items of a block with their outcomes.
-    pub(crate) fn leaves(&self, height: Height) -> Result<Vec<TxLeaf>, ReadError> {
-        Ok(self.engine.state.tx_leaves(height, |batch| self.load(&batch.id))?)
+    /// Works like [`Self::transaction`], but reads no bundle if that of `previous` contains the transaction.
+    pub(crate) fn transaction_near(
+        &self,
+        ItemPosition { height, index }: ItemPosition,
+        previous: Option<&Transaction>,
+    ) -> Result<Transaction, ReadError> {
+        let lost = || missing_data(format!("item {index} of height {height}"));
+        let entry = self.engine.state.item(height, index)?.ok_or_else(lost)?;
+        if let Some(found) = previous.and_then(|previous| previous.neighbour(index, entry)) {
+            return Ok(found);
+        }
+        let (item, nth) =
+            self.engine.payload.item(&entry.batch.id, entry.index_in_batch)?.ok_or_else(lost)?;
+        Transaction::new(index, entry, item, nth).ok_or_else(lost)
+    }
+
+    /// Returns the transactions of a block.
+    pub(crate) fn transactions(&self, height: Height) -> Result<Vec<Transaction>, ReadError> {
+        Ok(self.engine.state.transactions(height, |batch| self.load(&batch.id))?)
     }
 
     /// Loads a batch. A missing batch is not corruption, because payload may be pruned before the journal

@@ -231,8 +231,8 @@ settings! {
         resend_ms: Bounded<10, 60_000> = "250";
         /// The interval between heartbeats, in ms.
         heartbeat_ms: Bounded<10, 60_000> = "1000";
-        /// The number of threads that verify batches.
-        workers: Bounded<1, 64> = "1";
+        /// The number of threads that verify batches and submissions, or 0 for half of the cores.
+        workers: Bounded<0, 64> = "0";
     }
 }
 

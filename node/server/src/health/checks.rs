@@ -14,7 +14,7 @@ use crate::api::peer_reply;
 /// `node/console/commands.js` lists.
 const HOME: &str = "{home}";
 /// This command collects the facts for a support request.
-pub(super) const DEBUG_BUNDLE: &str = "cybermesh debug bundle --home {home}";
+pub(super) const DEBUG_REPORT: &str = "cybermesh debug report --home {home}";
 /// This command shows the free space.
 pub(super) const FREE_SPACE: &str = "df -h {home} {home}/data";
 /// This command shows the settings.
@@ -111,7 +111,7 @@ pub(super) fn node(status: &Status) -> Check {
         }
         NodeState::Halted(reason) => {
             let remedy = "see docs/operating/node.md for the causes of a halt";
-            Check::failed("node", format!("halted: {reason}"), remedy, DEBUG_BUNDLE)
+            Check::failed("node", format!("halted: {reason}"), remedy, DEBUG_REPORT)
         }
     }
 }

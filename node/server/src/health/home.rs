@@ -16,7 +16,7 @@ use crate::home::Home;
 pub(crate) const OPEN_FILES_MIN: u64 = 8192;
 /// Free space that lasts less than three days at 100 events per second causes a warning.
 const HOURS_WARN: u64 = 72;
-/// Disk growth per hour at 100 events per second. An event needs 3.5 KB with hybrid signatures, plus 0.5 KB
+/// Disk growth per hour at 100 events per second. A single event needs 3.5 KB with hybrid signatures, plus 0.5 KB
 /// of state.
 const HOURLY_GROWTH: u64 = 4000 * 100 * 3600;
 /// A certificate that expires within 30 days causes a warning. Renewal takes time, because the CA key is

@@ -11,7 +11,7 @@ use prometheus::proto::MetricFamily;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::checks::{self, Check, DEBUG_BUNDLE, Severity, merge};
+use super::checks::{self, Check, DEBUG_REPORT, Severity, merge};
 use super::kafka::{Kafka, KafkaStatus};
 use super::sample::Sample;
 use super::tracker::{Current, HistoryRow, Tracker};
@@ -110,7 +110,7 @@ impl Monitor {
             measured.tracker.current
         } else {
             let seen = format!("the node last read its metrics {} s ago", age.as_secs());
-            results.push(Check::warning("metrics", seen, "check the disk and the load", DEBUG_BUNDLE));
+            results.push(Check::warning("metrics", seen, "check the disk and the load", DEBUG_REPORT));
             Current::default()
         };
         let results: Vec<_> =

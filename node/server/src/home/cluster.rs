@@ -154,14 +154,14 @@ fn genesis(
         .map(|((_, keys), producer)| registered(keys, producer))
         .collect::<Result<Vec<_>, _>>()?;
     registry.extend(operator);
-    registry.sort_by_key(|key| key.bundle.kid());
+    registry.sort_by_key(|key| key.key_list.kid());
     let protected = plan.protected.iter().map(|(kind, value)| {
         Ok(Protected { kind: text(kind, "a protected kind")?, value: text(value, "a protected subject")? })
     });
     let mut protected = protected.collect::<Result<Vec<_>, SetupError>>()?;
     protected.sort();
     protected.dedup();
-    let keys = administrators.iter().map(|(_, keys)| keys.bundle().clone()).collect();
+    let keys = administrators.iter().map(|(_, keys)| keys.key_list().clone()).collect();
     let limits = plan.limits.unwrap_or_else(|| default_limits(validators.n()));
     Ok(Genesis {
         version: Genesis::VERSION,
@@ -217,7 +217,7 @@ fn registered(keys: &KeySet, plan: &ProducerPlan) -> Result<RegisteredKey, Setup
     types.sort();
     Ok(RegisteredKey {
         role: Role::Producer,
-        bundle: keys.bundle().clone(),
+        key_list: keys.key_list().clone(),
         tenant: text(&plan.tenant, "a tenant")?,
         subject: text(&plan.name, "a producer's name")?,
         types: list(types, "event types")?,

@@ -67,14 +67,14 @@ impl Home {
     /// Returns the node's entry in the genesis, or `None` if the node is not a genesis validator.
     #[must_use]
     pub fn member(&self) -> Option<&Validator> {
-        let key = self.keys.bundle().key(Algorithm::Ed25519)?;
+        let key = self.keys.key_list().key(Algorithm::Ed25519)?;
         self.genesis.genesis().validators.iter().find(|one| one.ed25519.0.as_slice() == key)
     }
 
     /// Returns the node's name in the genesis, or the ID of its key if the node is not a genesis validator.
     #[must_use]
     pub fn name(&self) -> String {
-        let kid = || self.keys.bundle().kid().to_string();
+        let kid = || self.keys.key_list().kid().to_string();
         self.member().map_or_else(kid, |member| member.name.as_str().to_owned())
     }
 

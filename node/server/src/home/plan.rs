@@ -179,7 +179,7 @@ impl ProducerPlan {
             name: name.to_owned(),
             tenant: tenant.to_owned(),
             types: vec!["*".to_owned()],
-            demand: Demand::WholeBundle,
+            demand: Demand::AllKeys,
             standing_bp: STANDING_MAX,
             reach: Reach { denies_alone: true, all_tenants: false },
         }

@@ -155,7 +155,7 @@ pub async fn start(
 fn node_name(home: &Home) -> NodeName {
     NodeName {
         name: home.name(),
-        key: home.keys.bundle().key(Algorithm::Ed25519).unwrap_or_default().to_vec(),
+        key: home.keys.key_list().key(Algorithm::Ed25519).unwrap_or_default().to_vec(),
     }
 }
 
@@ -215,7 +215,10 @@ fn start_engine(
         state,
         network: Arc::new(network.clone()),
         disk: home.disk_probe(),
-        workers: usize::try_from(home.config.core.workers.get()).unwrap_or(1),
+        workers: match home.config.core.workers.get() {
+            0 => std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)),
+            workers => usize::try_from(workers).unwrap_or(1),
+        },
         metrics: registry.clone(),
     })
     .map_err(|error| Unusable {

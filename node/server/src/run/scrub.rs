@@ -112,7 +112,7 @@ impl Scrubber {
             let gauge = IntGauge::new(format!("cybermesh_scrub_{name}"), help)?;
             registry.register(Box::new(gauge.clone())).map(|()| gauge)
         };
-        let key = home.keys.bundle().kid().0;
+        let key = home.keys.key_list().kid().0;
         let file = home.folder.join(FILE);
         Ok(Some(Self {
             engine: engine.clone(),

@@ -77,7 +77,7 @@ fn new_rules<'a>(block: &TimedBlock, events: &[TimedEvent<'a>]) -> Vec<NewRule<'
             OutboundBody::Inline(leaf) if record.topic == Topic::Policy as u16 => {
                 waiting.extend(made_rule(leaf).filter(|row| row.height == block.height));
             }
-            OutboundBody::Item { index } if !waiting.is_empty() => {
+            OutboundBody::Item { index, .. } if !waiting.is_empty() => {
                 let Ok(position) = events.binary_search_by_key(index, |event| event.index) else { continue };
                 let cause = events[position].signed;
                 // A renewal before the block's first event can move the rule of a score to another scope.

@@ -96,7 +96,7 @@ impl Traces {
 /// Returns the events that the block's records contain, because the forwarder samples exactly these.
 fn recorded_events<'b, 'a>(block: &'b CertifiedBlock<'a>) -> impl Iterator<Item = &'b TimedEvent<'a>> {
     block.outbound.iter().filter(|row| row.topic == Topic::Events as u16).filter_map(|row| {
-        let OutboundBody::Item { index } = row.body else { return None };
+        let OutboundBody::Item { index, .. } = row.body else { return None };
         let position = block.events.binary_search_by_key(&index, |event| event.index).ok()?;
         block.events.get(position).filter(|event| event.outcome != Code::RedriveRejected)
     })

@@ -91,7 +91,13 @@ impl Sampler {
             ) && let Ok(RecordFields { id, signed }) = RecordFields::decode(leaf.value.as_slice())
                 && let Some(digest) = Digest::from_slice(&id)
             {
-                if let Some(SignedFields { event }) = signed
+                // Exactly one record has the event: its outcome if it was applied, or else its dead letter.
+                let event = match signed {
+                    Some(SignedFields { event }) => Some(event),
+                    None if leaf.event.is_empty() => None,
+                    None => EventFields::decode(&*leaf.event).ok(),
+                };
+                if let Some(event) = event
                     && let Some(trace) =
                         self.sample(block, ItemId(digest), &event.tenant, &event.trace.traceparent)
                 {
@@ -122,7 +128,7 @@ fn parse_traceparent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
 struct RecordFields {
     #[prost(bytes, tag = 1)]
     id: Vec<u8>,
-    /// Exactly one record of an event has this field: its outcome if it was applied, or else its dead letter.
+    /// Only a dead letter has this field.
     #[prost(message, optional, tag = 4)]
     signed: Option<SignedFields>,
 }

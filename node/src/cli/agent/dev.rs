@@ -57,7 +57,7 @@ pub(in crate::cli) async fn prepare(local: &LocalCluster) -> Result<(), Failure>
         new_keys(&local.folder.join(SERVICE_KEY), KeyRole::Service, Algorithm::MlDsa44, &open)?;
     let register = Action::RegisterKey(RegisterKey {
         role: Role::Service.into(),
-        bundle: encode_canonical(service.bundle()),
+        key_list: encode_canonical(service.key_list()),
         tenant: TENANT.into(),
         subject: "service".into(),
         ..RegisterKey::default()

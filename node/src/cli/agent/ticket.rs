@@ -204,7 +204,7 @@ pub(super) fn save(file: &Path, ticket: &Ticket) -> Result<(), Failure> {
 /// Returns the change that registers a ticket.
 pub(super) fn action(ticket: &Ticket, count: u32, ttl_ms: u64) -> Action {
     Action::IssueTicket(IssueTicket {
-        bundle: encode_canonical(ticket.key.bundle()),
+        key_list: encode_canonical(ticket.key.key_list()),
         scope: ticket.info.scope.clone(),
         count,
         expires_at_ms: now_ms().saturating_add(ttl_ms),

@@ -79,7 +79,7 @@ async fn govern(local: &LocalCluster, cluster: &Cluster) -> Result<(), Failure> 
         new_keys(&local.folder.join(ANALYST_KEY), KeyRole::Producer, Algorithm::MlDsa44, &open)?;
     let mut actions = vec![Action::RegisterKey(RegisterKey {
         role: Role::Producer.into(),
-        bundle: encode_canonical(analyst.bundle()),
+        key_list: encode_canonical(analyst.key_list()),
         tenant: TENANT.into(),
         subject: "alice".into(),
         types: ["Case.*", "Rule.*", "Verdict.*"].map(String::from).into(),
@@ -119,7 +119,7 @@ async fn report(cluster: &Cluster) -> Result<Vec<(ItemId, String)>, Failure> {
             ] {
                 event[name] = value;
             }
-            let signed = Draft::from_value(event.clone())?.sign(&keys)?;
+            let signed = Draft::sign(vec![Draft::from_value(event.clone())?], &keys, &Default::default())?;
             let item = ItemKind::Event.item(signed.received().to_vec());
             ids.push(client.submit(&item.ok_or_else(|| failed("an event is too large"))?).await?);
         }

@@ -213,8 +213,8 @@ pub(in crate::cli) fn find_by_event(
     let mut newest: Option<DlqEntry> = None;
     let topics = Vec::from_iter(topics.iter().copied().map(str::to_owned));
     scan(connection, &topics, |topic_partition, record| {
-        let entry = DlqEntry::read(topic_partition, record)
-            .filter(|entry| entry.event.as_ref().is_some_and(|event| event.id() == id));
+        let entry =
+            DlqEntry::read(topic_partition, record).filter(|entry| entry.ids().any(|event| event == id));
         if let Some(entry) = entry
             && newest.as_ref().is_none_or(|newest| newest.time_ms <= entry.time_ms)
         {

@@ -36,7 +36,15 @@ pub(super) fn read_file(path: &Path, mut take: impl FnMut(DlqEntry)) -> Result<(
         let queue = path.display().to_string();
         let source =
             Source::Line { origin: format!("{file} at offset {offset}"), content: line.into_bytes() };
-        take(DlqEntry { name: format!("{queue}:{number}"), queue, time_ms, code, note, event: None, source });
+        take(DlqEntry {
+            name: format!("{queue}:{number}"),
+            queue,
+            time_ms,
+            code,
+            note,
+            events: Vec::new(),
+            source,
+        });
     }
     Ok(())
 }
@@ -50,7 +58,7 @@ pub(super) fn of_stream(stream: &DeadStream, dead: &DeadEntry) -> DlqEntry {
         time_ms: dead.time_ms,
         code: dead.code.clone(),
         note: dead.reason.clone(),
-        event: None,
+        events: Vec::new(),
         source: Source::Entry { origin, content, is_truncated: dead.is_truncated },
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A dead letter is a record that was refused before it reached a block, by a node or by the gateway, or an event
 //! that a block rejected. The commands read dead letters without proof; [`show`] asks a node for the proven outcome. A
-//! retry writes a refused record to its topic again. A rejected event has used its sequence number and needs
+//! retry writes a refused record, with its whole bundle, to its topic again. A rejected event has used its sequence number and needs
 //! a signed [`redrive`] instead.
 
 // This module computes with numbers from a broker, and an overflow would end the process.
@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::{Args, Subcommand, ValueEnum};
 use cybermesh_ingest::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
 use cybermesh_ingest::kafka::{is_embedded, purge};
-use cybermesh_proto::Code;
 use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::{Code, ItemId};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
@@ -77,9 +77,9 @@ pub(super) struct List {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Status {
-    /// The record has had no effect.
+    /// The record, or one of its events, has had no effect.
     Open,
-    /// The event has been applied since.
+    /// All events of the record have been applied since.
     Applied,
     /// The record has been written to the topic of the gateway's source again.
     Retried,
@@ -126,14 +126,14 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
     let retried = queues.retried()?;
     let mut events = BTreeSet::new();
     if arguments.status.is_some() {
-        queues.for_each(|entry| events.extend(entry.event.as_ref().map(SignedEvent::id)))?;
+        queues.for_each(|entry| events.extend(entry.ids()))?;
     }
     let known = outcomes(&cluster, events.into_iter())?;
     let mut newest = BTreeMap::new();
     let mut count = 0_u64;
     queues.for_each(|entry| {
-        let status = match entry.event.as_ref().and_then(|event| known.get(&event.id())) {
-            Some(Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied) => Status::Applied,
+        let status = match shown_event(&entry, &known) {
+            Some(event) if is_applied(known.get(&event.id())) => Status::Applied,
             _ if retried.contains(&entry.name) => Status::Retried,
             _ => Status::Open,
         };
@@ -147,13 +147,18 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         }
     })?;
     // The dead letters are listed even if no node is reachable.
-    let outcomes = outcomes(&cluster, newest.values().filter_map(|entry| Some(entry.event.as_ref()?.id())));
+    let outcomes = outcomes(&cluster, newest.values().flat_map(DlqEntry::ids));
     let row = |entry: &DlqEntry| {
-        let (id, subject) = entry.event.as_ref().map_or_else(Default::default, |event| {
+        let event = outcomes.as_ref().map_or(entry.events.first(), |known| shown_event(entry, known));
+        let more = match entry.events.len().saturating_sub(1) {
+            0 => String::new(),
+            others => format!(" and {others} more"),
+        };
+        let (id, subject) = event.map_or_else(Default::default, |event| {
             let fields = event.event();
-            (event.id().to_string(), format!("{} {}", fields.entity_kind, fields.entity_value))
+            (event.id().to_string(), format!("{} {}{more}", fields.entity_kind, fields.entity_value))
         });
-        let now = match (&entry.event, &outcomes) {
+        let now = match (event, &outcomes) {
             (None, _) if retried.contains(&entry.name) => "retried",
             (None, _) => "no event",
             (Some(_), Err(_)) => "unknown",
@@ -174,6 +179,15 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
     let rows = newest.values().rev().map(row).collect();
     let columns = ["time", "code", "outcome", "subject", "name", "event", "message"];
     Ok(Answer::new(plural(count, "dead letter")).table("dead letters", &columns, rows))
+}
+
+/// Returns the event that stands for a dead letter: the first one that is not applied, or else the first one.
+fn shown_event<'a>(entry: &'a DlqEntry, outcomes: &BTreeMap<ItemId, Code>) -> Option<&'a SignedEvent> {
+    entry.events.iter().find(|event| !is_applied(outcomes.get(&event.id()))).or(entry.events.first())
+}
+
+const fn is_applied(outcome: Option<&Code>) -> bool {
+    matches!(outcome, Some(Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied))
 }
 
 fn purge_old(arguments: &Purge) -> Result<Answer, Failure> {

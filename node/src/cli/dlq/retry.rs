@@ -52,6 +52,7 @@ const UNREADABLE: Reason = ("skipped", "the record contains no readable event an
 const RETRIED: Reason = ("already retried", "the topic has a mark; `dlq list --status retried` names them");
 const UNSETTLED: Reason =
     ("still open", "the event has no outcome yet; run the command again, or raise --within");
+const DECIDED: Reason = ("already decided", "a block has applied or rejected the event");
 const IN_FILE: Reason =
     ("in a file", "only its detector writes a log; `dlq show --out` saves a line for you to append");
 
@@ -127,6 +128,7 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
             answer.with_exit(Exit::Error).field("given up", why)
         }
     };
+    retries.redrive_skipped(&cluster)?;
     let mut rejected = retries.rejected;
     if let Some((migrator, to)) = migrator.zip(arguments.migrate_to) {
         for candidate in &mut rejected {
@@ -177,7 +179,7 @@ fn retry_all(
         let mut waiting = 0;
         queues.for_each(|entry| {
             let can_heal = HEALING.iter().any(|code| code.name() == entry.code) && !entry.needs_redrive();
-            let healing = entry.event.as_ref().filter(|_| can_heal).map(SignedEvent::id);
+            let healing = entry.ids().next().filter(|_| can_heal);
             if !open.contains(&entry.name) || !(is_first || healing.is_some_and(|id| watched.contains(&id))) {
                 return;
             }
@@ -186,7 +188,7 @@ fn retry_all(
             if !taken.insert(entry.name.clone()) {
                 return;
             }
-            if entry.event.is_some() || entry.is_of_gateway() {
+            if !entry.events.is_empty() || entry.is_of_gateway() {
                 retries.take(entry);
             } else {
                 retries.leave(UNREADABLE);
@@ -205,7 +207,7 @@ fn retry_all(
     }
 }
 
-/// Returns the names of the newest dead letter of each distinct refused record, unless its event has an outcome by now.
+/// Returns the names of the newest dead letter of each distinct refused record, unless all its events have outcomes.
 /// The node's reply needs no proof, because a duplicate event is harmless. Each distinct rejected event goes to
 /// `take_rejected`, so that a bulk redrive reads its topic only once.
 fn open_dead_letters(
@@ -214,7 +216,7 @@ fn open_dead_letters(
     mut take_rejected: impl FnMut(DlqEntry),
 ) -> Result<BTreeSet<String>, Failure> {
     let (mut names, mut rejected) = (BTreeSet::new(), BTreeSet::new());
-    let mut by_attempts: BTreeMap<_, BTreeMap<u32, (String, Option<ItemId>)>> = BTreeMap::new();
+    let mut by_attempts: BTreeMap<_, BTreeMap<u32, (String, Vec<ItemId>)>> = BTreeMap::new();
     queues.for_each(|entry| match &entry.source {
         Source::Rejected(_) => {
             if rejected.insert(likeness(&entry)) {
@@ -222,8 +224,8 @@ fn open_dead_letters(
             }
         }
         Source::Record { record, .. } if !entry.is_of_gateway() => {
-            let (attempts, event) = (attempts(record), entry.event.as_ref().map(SignedEvent::id));
-            by_attempts.entry(likeness(&entry)).or_default().insert(attempts, (entry.name, event));
+            let (attempts, events) = (attempts(record), entry.ids().collect());
+            by_attempts.entry(likeness(&entry)).or_default().insert(attempts, (entry.name, events));
         }
         _ => names.extend([entry.name]),
     })?;
@@ -232,20 +234,25 @@ fn open_dead_letters(
         let follows = |last: &(u32, _), next: &(u32, _)| next.0.checked_sub(last.0) == Some(1);
         Some(letters.into_iter().reduce(|last, next| if follows(&last, &next) { next } else { last })?.1)
     }));
-    let outcomes = outcomes(cluster, newest.iter().filter_map(|(_, event)| *event))?;
-    // An event that ended with `event.seq_used` had no effect, and its sequence number may be in a closed gap.
-    let is_open = |event: ItemId| {
-        outcomes.get(&event).is_none_or(|code| *code == Code::EventSeqUsed || code.class() != Class::Final)
-    };
-    names.extend(newest.into_iter().filter(|(_, event)| event.is_none_or(is_open)).map(|(name, _)| name));
+    let outcomes = outcomes(cluster, newest.iter().flat_map(|(_, events)| events).copied())?;
+    for (name, events) in newest {
+        if events.is_empty() || events.iter().any(|event| is_open(outcomes.get(event))) {
+            names.insert(name);
+        }
+    }
     Ok(names)
+}
+
+/// An event that ended with `event.seq_used` had no effect, and its sequence number may be in a closed gap.
+fn is_open(outcome: Option<&Code>) -> bool {
+    outcome.is_none_or(|code| *code == Code::EventSeqUsed || code.class() != Class::Final)
 }
 
 /// Returns a key that is equal for dead letters whose retries are alike, so that a forged one displaces no other kind.
 fn likeness(entry: &DlqEntry) -> (Digest, Option<String>, bool) {
     let is_truncated = matches!(entry.source, Source::Record { full_length: Some(_), .. });
     let code = entry.needs_redrive().then(|| entry.code.clone());
-    (sha256(&[entry.queue.as_bytes(), entry.content()]), code, entry.event.is_some() && !is_truncated)
+    (sha256(&[entry.queue.as_bytes(), entry.content()]), code, !entry.events.is_empty() && !is_truncated)
 }
 
 /// Returns the number of earlier retries of a record.
@@ -267,6 +274,8 @@ struct Retries {
     failed: Option<KafkaError>,
     /// Events that need a redrive.
     rejected: Vec<Candidate>,
+    /// The events of bundles that were refused for their sequence numbers. Some may have taken effect.
+    skipped: Vec<SignedEvent>,
     /// The marks for the gateway's dead letters whose records were sent.
     marks: Vec<(TopicPartition, Vec<u8>)>,
     /// The names of the dead letters whose records have used all attempts.
@@ -279,10 +288,13 @@ struct Retries {
 
 impl Retries {
     fn take(&mut self, entry: DlqEntry) {
-        if entry.needs_redrive()
-            && let Some(event) = entry.event
-        {
-            self.rejected.push(Candidate::new(event, entry.code));
+        if entry.needs_redrive() && !entry.events.is_empty() {
+            if matches!(entry.source, Source::Rejected(_)) {
+                self.rejected
+                    .extend(entry.events.into_iter().map(|event| Candidate::new(event, entry.code.clone())));
+            } else {
+                self.skipped.extend(entry.events);
+            }
             return;
         }
         // Each retry lets one more burst pass a quota, so a large backlog needs many retries.
@@ -308,6 +320,19 @@ impl Retries {
                 }
             }
         }
+    }
+
+    /// Adds the skipped events that have had no effect to those that need a redrive.
+    fn redrive_skipped(&mut self, cluster: &Cluster) -> Result<(), Failure> {
+        let outcomes = outcomes(cluster, self.skipped.iter().map(|event| event.id()))?;
+        for event in std::mem::take(&mut self.skipped) {
+            if is_open(outcomes.get(&event.id())) {
+                self.rejected.push(Candidate::new(event, Code::EventSeqUsed.name().to_owned()));
+            } else {
+                self.leave(DECIDED);
+            }
+        }
+        Ok(())
     }
 
     fn leave(&mut self, reason: Reason) {

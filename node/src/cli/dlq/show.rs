@@ -1,4 +1,4 @@
-//! `cybermesh dlq show`: shows one dead letter and the proven outcome of its event.
+//! `cybermesh dlq show`: shows one dead letter with the proven outcome of its event, or with the events of its bundle.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Failure, files};
 
-use super::entry::Places;
+use super::entry::{Places, outcomes};
 use crate::cli::nodes::NodeArgs;
 use crate::cli::output::{Answer, printable};
 
@@ -33,8 +33,8 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let entry = arguments.places.open(&cluster)?.read_by_name(&arguments.dead_letter)?;
     let answer = describe(Answer::new(format!("dead letter {} (not proven)", entry.name)), &entry);
-    let answer = match &entry.event {
-        Some(event) => {
+    let answer = match entry.events.as_slice() {
+        [event] => {
             let id = event.id();
             let fields = event.event();
             let now = match block_on(cluster.query(async |mut client| Ok(client.past_item(id).await?))) {
@@ -55,12 +55,31 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
                 .field("producer", event.producer().to_string())
                 .field("current outcome", now)
         }
-        None if entry.is_of_gateway() => {
+        [] if entry.is_of_gateway() => {
             let start: String =
                 String::from_utf8_lossy(entry.content()).chars().take(SHOWN_CHARS_MAX).collect();
             answer.field("record", printable(&start))
         }
-        None => answer.field("event", "cannot be decoded"),
+        [] => answer.field("event", "cannot be decoded"),
+        events @ [first, ..] => {
+            let known = outcomes(&cluster, entry.ids());
+            let outcome = |id| match &known {
+                Ok(known) => known.get(&id).map_or("none known", |code| code.name()),
+                Err(_) => "unknown: no node answers",
+            };
+            let rows = events.iter().map(|event| {
+                let fields = event.event();
+                vec![
+                    fields.seq.to_string(),
+                    fields.r#type.clone(),
+                    format!("{} {}", fields.entity_kind, fields.entity_value),
+                    outcome(event.id()).to_owned(),
+                    event.id().to_string(),
+                ]
+            });
+            let columns = ["seq", "type", "subject", "outcome", "event"];
+            answer.field("producer", first.producer().to_string()).table("events", &columns, rows.collect())
+        }
     };
     let Some(path) = &arguments.out else { return Ok(answer) };
     files::create(path, entry.content())?;

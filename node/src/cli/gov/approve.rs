@@ -70,7 +70,7 @@ impl Signing {
         let (mut bytes, mut proposal) = unsigned(cluster.chain, until, &self.approval.reason, action)?;
         for file in &self.approval.key {
             let keys = open_administrator(file, &self.passphrase)?;
-            if administrators.keys.iter().all(|bundle| bundle.kid() != keys.bundle().kid()) {
+            if administrators.keys.iter().all(|key_list| key_list.kid() != keys.key_list().kid()) {
                 let what = format!("the key in {} is not an administrator of this chain", file.display());
                 return Err(Failure::usage(what, "use the key file of a current administrator"));
             }

@@ -9,7 +9,7 @@ use cybermesh_keys::{KeyRole, read_public_file};
 use cybermesh_proto::Digest;
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::genesis::STANDING_MAX;
-use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::limits::GROUPS_MAX;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{self as pb, Parameter, Role};
@@ -136,7 +136,7 @@ impl Change for RegisterKey {
         self.terms.check(public.role)?;
         Ok(Action::RegisterKey(pb::RegisterKey {
             role: role.into(),
-            bundle: encode_canonical(&public.bundle()?),
+            key_list: encode_canonical(&public.key_list()?),
             tenant: self.tenant.clone(),
             subject: self.owner.clone(),
             types: sorted(&self.terms.types),
@@ -183,8 +183,8 @@ fn sorted(names: &[String]) -> Vec<String> {
 
 impl Change for RenewKey {
     fn action(&self) -> Result<Action, Failure> {
-        let bundle = encode_canonical(&read_public_file(&self.new)?.bundle()?);
-        Ok(Action::RenewKey(pb::RenewKey { kid: kid(&self.key)?, bundle, overlap_heights: self.overlap }))
+        let key_list = encode_canonical(&read_public_file(&self.new)?.key_list()?);
+        Ok(Action::RenewKey(pb::RenewKey { kid: kid(&self.key)?, key_list, overlap_heights: self.overlap }))
     }
 }
 
@@ -226,18 +226,18 @@ impl Change for ChangeValidators {
 
 impl Change for ChangeAdministrators {
     fn action(&self) -> Result<Action, Failure> {
-        let bundles = self.keys.iter().map(|file| {
+        let key_lists = self.keys.iter().map(|file| {
             let public = read_public_file(file)?;
             if public.role == KeyRole::Administrator {
-                return Ok(public.bundle()?);
+                return Ok(public.key_list()?);
             }
             let what = format!("{} contains {} keys", file.display(), public.role.as_str());
             Err(Failure::usage(what, "use the key file of an administrator"))
         });
-        let mut bundles = bundles.collect::<Result<Vec<_>, Failure>>()?;
-        bundles.sort_by_key(KeyBundle::kid);
-        let bundles = bundles.iter().map(encode_canonical).collect();
-        Ok(Action::ChangeAdministrators(pb::ChangeAdministrators { threshold: self.threshold, bundles }))
+        let mut key_lists = key_lists.collect::<Result<Vec<_>, Failure>>()?;
+        key_lists.sort_by_key(KeyList::kid);
+        let key_lists = key_lists.iter().map(encode_canonical).collect();
+        Ok(Action::ChangeAdministrators(pb::ChangeAdministrators { threshold: self.threshold, key_lists }))
     }
 }
 
@@ -280,7 +280,7 @@ fn check_parameter(name: &str, value: u64) -> Result<(), Failure> {
 fn kid(text: &str) -> Result<Vec<u8>, Failure> {
     let kid = match Digest::from_hex(text) {
         Some(kid) => kid,
-        None => read_public_file(text.as_ref())?.bundle()?.kid().0,
+        None => read_public_file(text.as_ref())?.key_list()?.kid().0,
     };
     Ok(kid.as_bytes().to_vec())
 }

@@ -6,7 +6,7 @@ use cybermesh_proto::Digest;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::genesis::Reach;
-use cybermesh_proto::keys::KeyBundle;
+use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{
@@ -29,7 +29,11 @@ pub(super) fn headline(proposal: &SignedGovernance) -> String {
             format!("change the validators: add {}, remove {}", change.add.len(), change.remove.len())
         }
         Some(Action::ChangeAdministrators(change)) => {
-            format!("replace the administrators: {} of {} must sign", change.threshold, change.bundles.len())
+            format!(
+                "replace the administrators: {} of {} must sign",
+                change.threshold,
+                change.key_lists.len()
+            )
         }
         Some(Action::ChangeParameters(change)) => format!("set {}", parameters(change).join(", ")),
         Some(Action::SetRights(rights)) => match (rights.roles.as_slice(), rights.principals.as_slice()) {
@@ -61,7 +65,7 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
     let transaction = proposal.transaction();
     let answer = match &transaction.action {
         Some(Action::RegisterKey(key)) => register(answer, key),
-        Some(Action::RenewKey(key)) => answer.field("new key", kid_of(&key.bundle)).field_as(
+        Some(Action::RenewKey(key)) => answer.field("new key", kid_of(&key.key_list)).field_as(
             "overlap",
             format!("{} heights", key.overlap_heights),
             key.overlap_heights,
@@ -69,7 +73,7 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
         Some(Action::AmendKey(key)) => amend(answer, key),
         Some(Action::ChangeValidators(change)) => validators(answer, change),
         Some(Action::ChangeAdministrators(change)) => {
-            let kids: Vec<_> = change.bundles.iter().map(|bundle| kid_of(bundle)).collect();
+            let kids: Vec<_> = change.key_lists.iter().map(|key_list| kid_of(key_list)).collect();
             answer.field_as("administrators", kids.join(", "), kids)
         }
         Some(Action::ChangeParameters(change)) => {
@@ -117,7 +121,7 @@ fn register(answer: Answer, key: &RegisterKey) -> Answer {
         Ok(Role::Agent) => "agent",
         Ok(Role::Unspecified) | Err(_) => "unknown",
     };
-    let answer = answer.field("key", kid_of(&key.bundle)).field("role", role);
+    let answer = answer.field("key", kid_of(&key.key_list)).field("role", role);
     let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
     groups(terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach), &key.groups)
 }
@@ -125,7 +129,7 @@ fn register(answer: Answer, key: &RegisterKey) -> Answer {
 fn ticket(answer: Answer, ticket: &IssueTicket) -> Answer {
     let peers = if ticket.peers { "the agents read each other's records" } else { "no" };
     answer
-        .field("ticket id", kid_of(&ticket.bundle))
+        .field("ticket id", kid_of(&ticket.key_list))
         .field_as("enrols until", utc_from_ms(ticket.expires_at_ms), ticket.expires_at_ms)
         .field_as("peers", peers, ticket.peers)
 }
@@ -195,9 +199,9 @@ fn replaced(revision: u64) -> String {
     if revision == 0 { "nothing".to_owned() } else { format!("revision {revision}") }
 }
 
-fn kid_of(bundle: &[u8]) -> String {
-    decode_canonical::<KeyBundle>(bundle)
-        .map_or_else(|refusal| refusal.to_string(), |bundle| bundle.kid().to_string())
+fn kid_of(key_list: &[u8]) -> String {
+    decode_canonical::<KeyList>(key_list)
+        .map_or_else(|refusal| refusal.to_string(), |key_list| key_list.kid().to_string())
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -68,7 +68,7 @@ pub(super) fn add_signature(
     proposal: &SignedGovernance,
     keys: &KeySet,
 ) -> Result<(Vec<u8>, SignedGovernance), Failure> {
-    let bytes = proposal.signed_by(keys.bundle().kid(), keys.sign(&proposal.signing_bytes())?);
+    let bytes = proposal.signed_by(keys.key_list().kid(), keys.sign(&proposal.signing_bytes())?);
     let refused = |refusal| Failure::refused("cannot add the signature to the proposal", refusal);
     let signed = SignedGovernance::decode(&bytes).map_err(refused)?;
     Ok((bytes, signed))

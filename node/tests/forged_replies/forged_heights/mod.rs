@@ -75,7 +75,7 @@ async fn height_larger_than_a_message_arrives_whole() {
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     for with_items in [false, true] {
         let height = read(&mut source(&node, &[&honest], with_items), 1).await.unwrap().remove(0);
-        assert_eq!(height.leaves.iter().filter(|leaf| leaf.value.len() > 60_000).count(), 60);
+        assert_eq!(height.leaves.iter().filter(|leaf| leaf.event.len() > 60_000).count(), 60);
         assert_eq!(height.contents.map(|contents| contents.items.len()), with_items.then_some(60));
     }
 }

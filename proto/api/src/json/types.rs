@@ -232,4 +232,7 @@ pub struct ProblemDocument {
     pub code: &'static str,
     pub number: u16,
     pub remedy: &'static str,
+    /// The position in a refused bundle of the event at fault, from 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub event: Option<u8>,
 }

@@ -12,9 +12,12 @@
 //! its number. A small block thus costs one key, and a search in a large segment reads only the parts that it needs.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::ops::Range;
 
 use cybermesh_proto::Height;
+use hashbrown::HashTable;
 
 use super::query::{Column, Place, Table};
 use crate::bytes::{Reader, put_bytes, put_varint};
@@ -50,7 +53,11 @@ fn part_key(series: &[u8], last: Height, part: usize) -> Vec<u8> {
 
 #[derive(Default)]
 struct ColumnWriter {
-    numbers: HashMap<Box<[u8]>, u32>,
+    /// The hash and the number of each distinct value. Producers choose the values, so the hash has a random key.
+    numbers: HashTable<(u64, u32)>,
+    hasher: RandomState,
+    /// The place of each distinct value in `values`.
+    places: Vec<Range<usize>>,
     values: Vec<u8>,
     rows: Vec<u32>,
 }
@@ -67,12 +74,19 @@ const fn width(count: usize) -> usize {
 
 impl ColumnWriter {
     fn add(&mut self, value: &[u8]) {
-        let number = self.numbers.get(value).copied().unwrap_or_else(|| {
-            let number = self.numbers.len() as u32;
-            self.numbers.insert(value.into(), number);
-            put_bytes(&mut self.values, value);
-            number
-        });
+        let is_equal = |number: u32| self.values[self.places[number as usize].clone()] == *value;
+        // The events of a bundle repeat most values, which then need no hash.
+        if let Some(&previous) = self.rows.last().filter(|previous| is_equal(**previous)) {
+            return self.rows.push(previous);
+        }
+        let hash = self.hasher.hash_one(value);
+        if let Some(&(_, known)) = self.numbers.find(hash, |(_, number)| is_equal(*number)) {
+            return self.rows.push(known);
+        }
+        let number = self.places.len() as u32;
+        self.numbers.insert_unique(hash, (hash, number), |(hash, _)| *hash);
+        put_bytes(&mut self.values, value);
+        self.places.push(self.values.len() - value.len()..self.values.len());
         self.rows.push(number);
     }
 

@@ -1,7 +1,9 @@
 //! Compares the latency, the blocks and the CPU time of a cluster with Kafka between two programs.
 //!
-//! The programs may speak different protocols, so each creates its cluster with `init`, and the records are not
-//! verified. The runs alternate, so that a change in the machine's load affects both programs alike. The only check is
+//! The programs must accept the same bundles, and may differ otherwise. Each creates its cluster with `init`, and the
+//! records are not verified.
+//!
+//! The runs alternate, so that a change in the machine's load affects both programs alike. The only check is
 //! that every event gets its record.
 
 use std::path::Path;
@@ -29,7 +31,7 @@ const RATE: u64 = 200;
 /// The number of lone events in a run.
 const LONE_EVENTS: usize = 5;
 /// The time without a block after which an event has caused all its blocks.
-const REST: Duration = Duration::from_secs(3);
+pub(super) const REST: Duration = Duration::from_secs(3);
 const EVENTS_TOPIC: &str = "control.events.v1";
 /// The labels of the figures that [`measure`] returns.
 const FIGURES: [&str; 5] = [
@@ -55,13 +57,22 @@ pub async fn run(
         }
         own.push(measure(plan, &plan.program, seconds).await?);
     }
+    Ok(compare(FIGURES, &own, &other))
+}
+
+/// Returns the median of each figure, and its ratio to that of the other program if that has run.
+pub(super) fn compare<const N: usize>(
+    labels: [&'static str; N],
+    own: &[[f64; N]],
+    other: &[[f64; N]],
+) -> Vec<(&'static str, String)> {
     let row = |(index, label)| {
-        let of = |runs: &[[f64; 5]]| median(runs.iter().filter_map(|run| run.get(index).copied()).collect());
-        let (own, other) = (of(&own), of(&other));
-        let compared = base.map(|_| format!(", {:.2} times the {other:.2} of BASE", own / other));
+        let of = |runs: &[[f64; N]]| median(runs.iter().filter_map(|run| run.get(index).copied()).collect());
+        let (own, base) = (of(own), of(other));
+        let compared = other.first().map(|_| format!(", {:.2} times the {base:.2} of BASE", own / base));
         (label, format!("{own:.2}{}", compared.unwrap_or_default()))
     };
-    Ok(FIGURES.into_iter().enumerate().map(row).collect())
+    labels.into_iter().enumerate().map(row).collect()
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -75,12 +86,7 @@ async fn measure(plan: &Plan, program: &Path, seconds: u64) -> Result<[f64; 5], 
     let mut cluster = Cluster::start(plan, program, connection).await?;
     let key = |number| producer(&cluster.folder.path().join(format!("net/producers/det-{number}.key")));
     let producers = (1..=plan.producers).map(key).collect::<Result<_, _>>()?;
-    let reader = Reader::new(connection, "cybermesh-e2e", true).map_err(std::io::Error::other)?;
-    for partition in reader.partitions(EVENTS_TOPIC).map_err(std::io::Error::other)? {
-        reader
-            .assign(&TopicPartition { topic: EVENTS_TOPIC.into(), partition }, 0)
-            .map_err(std::io::Error::other)?;
-    }
+    let reader = read_events(connection)?;
     let mut events = Events::new(producers, connection, move || {
         let mut values = Vec::new();
         let mut wait = POLL_TIMEOUT;
@@ -112,11 +118,22 @@ async fn measure(plan: &Plan, program: &Path, seconds: u64) -> Result<[f64; 5], 
     Ok(figures)
 }
 
+/// Returns a reader of all records of events.
+pub(super) fn read_events(connection: &Connection) -> Result<Reader, TestError> {
+    let reader = Reader::new(connection, "cybermesh-e2e", true).map_err(std::io::Error::other)?;
+    for partition in reader.partitions(EVENTS_TOPIC).map_err(std::io::Error::other)? {
+        reader
+            .assign(&TopicPartition { topic: EVENTS_TOPIC.into(), partition }, 0)
+            .map_err(std::io::Error::other)?;
+    }
+    Ok(reader)
+}
+
 fn ms(time: Duration) -> f64 {
     1000.0 * time.as_secs_f64()
 }
 
-async fn delete_topics(connection: &Connection) -> Result<(), TestError> {
+pub(super) async fn delete_topics(connection: &Connection) -> Result<(), TestError> {
     let admin = admin(connection)?;
     let metadata = admin.inner().fetch_metadata(None, TIMEOUT).map_err(std::io::Error::other)?;
     let names: Vec<_> = metadata
@@ -128,16 +145,27 @@ async fn delete_topics(connection: &Connection) -> Result<(), TestError> {
     check_results(admin.delete_topics(&names, &AdminOptions::new()).await)
 }
 
+fn spawn_node(programs: &mut Programs, program: &Path, node: &NodePlan) -> Result<(), TestError> {
+    let mut start = Command::new(program);
+    start.args(["start", "--home", &format!("net/{}", node.name)]);
+    start.args(["--set", &format!("storage.reserve_mib={RESERVE_MIB}")]);
+    programs.spawn(&node.name, &start, Signal::TERM)
+}
+
 /// The nodes of one program, with its default settings.
-struct Cluster {
-    programs: Programs,
+pub(super) struct Cluster {
+    pub(super) programs: Programs,
     nodes: Vec<NodePlan>,
-    folder: TempDir,
+    pub(super) folder: TempDir,
 }
 
 impl Cluster {
     /// Creates and starts the nodes, and waits until all read from Kafka.
-    async fn start(plan: &Plan, program: &Path, connection: &Connection) -> Result<Self, TestError> {
+    pub(super) async fn start(
+        plan: &Plan,
+        program: &Path,
+        connection: &Connection,
+    ) -> Result<Self, TestError> {
         let folder = TempDir::new()?;
         let port = free_ports(plan.port, plan.nodes).ok_or_else(|| std::io::Error::other("no free ports"))?;
         let mut init = Command::new(program);
@@ -150,12 +178,7 @@ impl Cluster {
 
         let mut programs = Programs::new(folder.path());
         let nodes: Vec<_> = (0..plan.nodes).map(|index| NodePlan::local(index, port)).collect();
-        for node in &nodes {
-            let mut start = Command::new(program);
-            start.args(["start", "--home", &format!("net/{}", node.name)]);
-            start.args(["--set", &format!("storage.reserve_mib={RESERVE_MIB}")]);
-            programs.spawn(&node.name, &start, Signal::TERM)?;
-        }
+        nodes.iter().try_for_each(|node| spawn_node(&mut programs, program, node))?;
         let mut wait = Wait::new("the nodes read from Kafka");
         for node in &nodes {
             let log = folder.path().join(format!("{}.log", node.name));
@@ -166,8 +189,37 @@ impl Cluster {
         Ok(Self { programs, nodes, folder })
     }
 
+    /// Restarts all nodes with another address of the broker, and waits until they answer.
+    pub(super) async fn change_broker(
+        &mut self,
+        program: &Path,
+        old: &str,
+        new: &str,
+    ) -> Result<(), TestError> {
+        for node in &self.nodes {
+            self.programs.kill(&node.name);
+        }
+        for node in &self.nodes {
+            let file = self.folder.path().join("net").join(&node.name).join("config.toml");
+            let settings = std::fs::read_to_string(&file)?;
+            ensure(settings.contains(old), || format!("{} does not name {old}", file.display()))?;
+            std::fs::write(file, settings.replace(old, new))?;
+            spawn_node(&mut self.programs, program, node)?;
+        }
+        let mut wait = Wait::new("the nodes answer");
+        for node in &self.nodes {
+            while !matches!(
+                metric_at::<u64>(node.admin, "cybermesh_engine_certified_height").await,
+                Ok(Some(_))
+            ) {
+                wait.tick(&mut self.programs).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the CPU time of all nodes and their bridges.
-    fn cpu_time(&self) -> Result<Duration, TestError> {
+    pub(super) fn cpu_time(&self) -> Result<Duration, TestError> {
         let mut sum = Duration::ZERO;
         for node in &self.nodes {
             let pid = self.programs.pid(&node.name)?;

@@ -4,13 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::{Connection, Sender, TopicSpec, ensure_topics, scan};
-use cybermesh_ingest::source::Record;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_ingest::kafka::{Connection, TopicPartition, TopicSpec, ensure_topics, scan};
+use cybermesh_proto::event::Bundle;
 
 use crate::control::ControlObserver;
 use crate::error::ensure;
@@ -19,13 +19,15 @@ use crate::producers::{self, KafkaProducers};
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// The topic of unsigned records.
-const TOPIC: &str = "ids.alerts";
+pub(super) const TOPIC: &str = "ids.alerts";
 /// The number of source partitions, and thus of gateway streams.
 const PARTITIONS: u32 = 3;
+/// The size of each record, which becomes the payload.
+const RECORD_BYTES: usize = 512;
 /// The longest random delay before a kill, longer than a transaction takes.
-const KILL_MS_MAX: u64 = 1000;
+const KILL_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The gateway's configuration file.
-const SETTINGS: &str = r#"
+pub(super) const SETTINGS: &str = r#"
 network = "cybermesh"
 tenant = "acme"
 
@@ -48,12 +50,23 @@ confidence_bp = 1000
 pub struct Report {
     /// The number of applied events, one for each record.
     pub events: usize,
-    /// The last number of each stream.
-    pub streams: Vec<usize>,
-    /// The number of kills of the gateway.
+    /// The content of the source topic.
+    pub written: Written,
+    /// The number of kills of the producer.
     pub kills: u64,
     /// The time until every event had an outcome, in seconds.
     pub seconds: u64,
+}
+
+/// The committed bundles on the source topic.
+#[derive(Clone, Debug, Default)]
+pub struct Written {
+    /// The last number of each stream.
+    pub streams: Vec<usize>,
+    /// The number of bundles.
+    pub bundles: usize,
+    /// The number of further copies of events.
+    pub copies: usize,
 }
 
 /// Spreads `kills` kills over `events` records.
@@ -64,22 +77,17 @@ pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestErr
 async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<Report, TestError> {
     let started = Instant::now();
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
-    let spec = TopicSpec {
-        name: TOPIC.into(),
-        partitions: PARTITIONS,
-        exact_partitions: true,
-        retain_forever: false,
-    };
-    ensure_topics(&connection, &[spec]).await.map_err(std::io::Error::other)?;
+    create_topic(&connection).await?;
     // This call waits until the nodes have created their topics.
     let (_, mut control) = KafkaProducers::start(cluster).await?;
-    write(cluster, &connection, events).await?;
+    write(&connection, 0..events / (kills + 1))?;
     let mut gateway = Gateway::start(cluster)?;
     for kill in 1..=kills {
-        let goal = usize::try_from(events * kill / (kills + 1)).unwrap_or_default();
-        gateway.until(cluster, &mut control, goal).await?;
-        let end = Instant::now() + Duration::from_millis(cluster.random_below(KILL_MS_MAX));
-        cluster.until("the kill is due", async |_| Instant::now() >= end).await?;
+        let (goal, next) = (events * kill / (kills + 1), events * (kill + 1) / (kills + 1));
+        gateway.until(cluster, &mut control, usize::try_from(goal).unwrap_or_default()).await?;
+        // New records arrive just before each kill, so that the gateway is at work.
+        write(&connection, goal..next)?;
+        await_random_moment(cluster, KILL_DELAY_MAX).await;
         drop(gateway);
         gateway = Gateway::start(cluster)?;
     }
@@ -89,68 +97,84 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     let refused = control.events.values().filter(|code| !producers::is_applied(**code)).count();
     ensure(refused == 0, || format!("{refused} events were not applied"))?;
     // Records after a killed gateway's open transaction become readable only when the broker aborts it.
-    let mut streams = Ok(None);
+    let mut written = Ok(None);
     cluster
         .until("all events are committed", async |_| {
-            streams = check_exactly_once(&connection, events);
-            !matches!(streams, Ok(None))
+            written = Written::check(&connection, events);
+            !matches!(written, Ok(None))
         })
         .await?;
-    let streams = streams?.unwrap_or_default();
+    let written = written?.unwrap_or_default();
+    ensure(written.copies == 0, || format!("{} events were committed twice", written.copies))?;
     cluster.check_invariants(&Sent::new()).await?;
-    Ok(Report { events: control.events.len(), streams, kills, seconds })
+    Ok(Report { events: control.events.len(), written, kills, seconds })
+}
+
+/// Chooses the moment of a kill.
+#[allow(clippy::disallowed_methods, reason = "the delay is the input of the test, and awaits no condition")]
+pub(super) async fn await_random_moment(cluster: &mut TestCluster, delay_max: Duration) {
+    let micros = cluster.random_below(u64::try_from(delay_max.as_micros()).unwrap_or(u64::MAX));
+    tokio::time::sleep(Duration::from_micros(micros)).await;
+}
+
+pub(super) async fn create_topic(connection: &Connection) -> Result<(), TestError> {
+    let spec = TopicSpec {
+        name: TOPIC.into(),
+        partitions: PARTITIONS,
+        exact_partitions: true,
+        retain_forever: false,
+    };
+    Ok(ensure_topics(connection, &[spec]).await.map(drop).map_err(std::io::Error::other)?)
 }
 
 /// Writes numbered records to all partitions.
-async fn write(cluster: &mut TestCluster, connection: &Connection, events: u64) -> Result<(), TestError> {
-    let sender = Sender::new(connection).map_err(std::io::Error::other)?;
-    for number in 0..events {
+pub(super) fn write(connection: &Connection, numbers: Range<u64>) -> Result<(), TestError> {
+    let record = |(number, partition): (u64, u32)| {
         let host = number % (1 << 16);
-        let value = format!(r#"{{"src":"11.0.{}.{}","number":{number}}}"#, host >> 8, host & 0xff);
-        let key = Some(number.to_be_bytes().to_vec());
-        let record = Record { key, value: Some(value.into_bytes()), ..Record::default() };
-        sender.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
-    }
-    let mut delivered = 0;
-    let mut refused = 0;
-    cluster
-        .until("all records are delivered", async |_| {
-            for (_, written) in sender.delivery_reports() {
-                delivered += 1;
-                refused += u64::from(written.is_err());
-            }
-            delivered >= events
-        })
-        .await?;
-    ensure(refused == 0, || format!("the broker refused {refused} records"))
+        let value = format!(r#"{{"src":"11.0.{}.{}","number":{number},"text":""#, host >> 8, host & 0xff);
+        let value = format!(r#"{value:x<width$}"}}"#, width = RECORD_BYTES - 2);
+        (TopicPartition { topic: TOPIC.into(), partition }, value.into_bytes())
+    };
+    let records = Vec::from_iter(numbers.zip((0..PARTITIONS).cycle()).map(record));
+    // A client's queue takes 100,000 records.
+    records.chunks(50_000).try_for_each(|records| broker::write(connection, records.to_vec()))
 }
 
-/// Checks the gateway's committed events, and returns the length of each stream, or `None` if events are
-/// still missing.
-fn check_exactly_once(connection: &Connection, events: u64) -> Result<Option<Vec<usize>>, TestError> {
-    let mut records = BTreeSet::new();
-    let mut streams = BTreeMap::<u32, BTreeSet<u64>>::new();
-    let mut unread = 0;
-    let mut twice = 0;
-    scan(connection, &[producers::TOPIC.to_owned()], |_, record| {
-        let Ok(event) = SignedEvent::decode(&record.value.unwrap_or_default()) else {
-            unread += 1;
-            return;
-        };
-        let event = event.event();
-        let new = records.insert(event.payload.clone());
-        twice += u64::from(!(new & streams.entry(event.stream).or_default().insert(event.seq)));
-    })
-    .map_err(std::io::Error::other)?;
-    ensure(unread == 0 && twice == 0, || {
-        format!("{twice} events are duplicates, {unread} records do not decode")
-    })?;
-    if (records.len() as u64) < events {
-        return Ok(None);
+impl Written {
+    /// Checks that each input has one event, each number one event, and no stream a gap. Returns `None` if events are
+    /// still missing.
+    pub(super) fn check(connection: &Connection, events: u64) -> Result<Option<Self>, TestError> {
+        let mut written = Self::default();
+        let mut inputs = BTreeMap::new();
+        let mut streams = BTreeMap::<u32, BTreeSet<u64>>::new();
+        let (mut unread, mut twice) = (0, 0);
+        scan(connection, &[producers::TOPIC.to_owned()], |_, record| {
+            let Ok(bundle) = Bundle::decode(record.value.unwrap_or_default()) else {
+                unread += 1;
+                return;
+            };
+            written.bundles += 1;
+            for signed in bundle.events() {
+                let event = signed.event();
+                let is_new_number = streams.entry(event.stream).or_default().insert(event.seq);
+                match inputs.insert((event.entity_value.clone(), event.content_sha256.clone()), signed.id()) {
+                    Some(id) if id == signed.id() => written.copies += 1,
+                    None if is_new_number => {}
+                    _ => twice += 1,
+                }
+            }
+        })
+        .map_err(std::io::Error::other)?;
+        ensure(unread == 0 && twice == 0, || {
+            format!("{twice} events repeat an input or a number, {unread} records do not decode")
+        })?;
+        if (inputs.len() as u64) < events {
+            return Ok(None);
+        }
+        let contiguous = |numbers: &BTreeSet<u64>| numbers.iter().copied().eq(1..=numbers.len() as u64);
+        ensure(streams.values().all(contiguous), || "a stream has a gap".to_owned())?;
+        Ok(Some(Self { streams: streams.values().map(BTreeSet::len).collect(), ..written }))
     }
-    let contiguous = |numbers: &BTreeSet<u64>| numbers.iter().copied().eq(1..=numbers.len() as u64);
-    ensure(streams.values().all(contiguous), || "a stream has a gap".to_owned())?;
-    Ok(Some(streams.values().map(BTreeSet::len).collect()))
 }
 
 /// The gateway process. Dropping the value kills the process with SIGKILL.

@@ -1,4 +1,4 @@
-//! Runs the Go program of `deploy/kits/go`, which lets the gateway sign its events and writes them with a
+//! Runs the example `signer` of the Go kit, which lets the gateway sign its events and writes them with a
 //! stock Kafka client.
 //!
 //! **Checks**: the chain applies every event, also after a kill of the signer.
@@ -14,6 +14,7 @@ use crate::error::ensure;
 use crate::load::Sent;
 use crate::operator::path;
 use crate::producers::KafkaProducers;
+use crate::programs::go_example;
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// The addresses that the detector reports before and after the kill.
@@ -24,18 +25,8 @@ pub async fn run(plan: &Plan) -> Result<usize, TestError> {
     TestCluster::run(plan, scenario).await
 }
 
-/// Builds the detector in the cluster's folder, and returns its path.
-async fn build_detector(cluster: &TestCluster) -> Result<String, TestError> {
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/go");
-    let detector = path(cluster, "detector");
-    let arguments = ["build", "-C", source, "-buildvcs=false", "-o", &detector, "."];
-    let status = Command::new("go").args(arguments).status().await?;
-    ensure(status.success(), || format!("`go build` ended with {status}"))?;
-    Ok(detector)
-}
-
 async fn scenario(cluster: &mut TestCluster) -> Result<usize, TestError> {
-    let detector = build_detector(cluster).await?;
+    let detector = go_example(&cluster.local.folder, "signer")?;
     let bootstrap = cluster.brokers.clone().ok_or_else(broker::missing)?.bootstrap;
     // This call waits until the nodes have created their topics.
     let (_, mut control) = KafkaProducers::start(cluster).await?;

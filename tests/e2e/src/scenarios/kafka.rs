@@ -42,7 +42,7 @@ pub enum Victim {
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Records written by producers.
+    /// Events written by producers, valid or not.
     pub sent: u64,
     /// The number of applied events.
     pub applied: u64,

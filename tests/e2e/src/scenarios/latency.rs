@@ -13,7 +13,7 @@ use cybermesh_ingest::kafka::{
     Connection, KafkaError, Polled, Reader, Sender, TopicPartition, TopicSpec, VerifyingConsumer,
     ensure_topics, outcome,
 };
-use cybermesh_ingest::source::{Record, event_meta};
+use cybermesh_ingest::source::{Record, bundle_meta};
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::ItemId;
 use cybermesh_verify::Topics;
@@ -181,10 +181,10 @@ impl<F: FnMut() -> Result<Vec<Vec<u8>>, KafkaError>> RoundTrip for Events<F> {
         let Some(producer) = self.producers.last_mut() else { return Ok(()) };
         let mut event = finding(number);
         event.payload = format!("{:PAYLOAD$}", String::from_utf8_lossy(&event.payload)).into();
-        let key = producer.keys.bundle().kid().0.as_bytes().to_vec();
+        let key = producer.keys.key_list().kid().0.as_bytes().to_vec();
         let value = producer.sign(event).map_err(std::io::Error::other)?;
         let record = Record { key: Some(key), value: Some(value), ..Record::default() };
-        let id = event_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id;
+        let id = bundle_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id;
         self.in_flight.insert(id, number);
         Ok(self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?)
     }

@@ -61,7 +61,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     // Every node reads all records, including the records that another node submits.
     cluster.until("every node has read everything", async |cluster| {
         for index in 0..cluster.n() {
-            if !matches!(metric(cluster, index, "cybermesh_bus_source_read").await, Ok(read) if read >= producers.written) {
+            if !matches!(metric(cluster, index, "cybermesh_bus_source_read").await, Ok(read) if read >= producers.records) {
                 return false;
             }
         }

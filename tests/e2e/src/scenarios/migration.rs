@@ -32,6 +32,9 @@ payload = '{"logins": {"failed": data.failed_logins}}'
 labels = { failures = "${data.failed_logins}" }
 "#;
 
+/// Each redrive takes one event out of a bundle of this size.
+const BUNDLE_EVENTS: usize = 10;
+
 /// Migrates this number of dead letters.
 pub async fn run(plan: &Plan, events: usize) -> Result<Vec<(&'static str, String)>, TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, events).await).await
@@ -68,10 +71,12 @@ async fn scenario(
     let share = events.div_ceil(producers.len().max(1));
     let mut written = 0;
     for producer in &mut producers {
-        for _ in 0..share.min(events - written) {
-            let value = Some(producer.sign(finding(written as u64)).map_err(std::io::Error::other)?);
+        let numbers = Vec::from_iter(written as u64..events.min(written + share) as u64);
+        for bundle in numbers.chunks(BUNDLE_EVENTS) {
+            let findings = bundle.iter().copied().map(finding);
+            let value = Some(producer.sign_bundle(findings).map_err(std::io::Error::other)?);
             writer.send(TOPIC, &Record { value, ..Record::default() }, 0).map_err(std::io::Error::other)?;
-            written += 1;
+            written += bundle.len();
         }
     }
     control.until(cluster, "every event is denied", |control| control.events.len() == events).await?;

@@ -7,7 +7,7 @@ use crate::operator::metric;
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, bridges, broker};
 
-/// The number of records in each write, enough to include invalid ones.
+/// The number of events in each write, enough to include invalid records.
 const RECORDS: u64 = 850;
 
 /// Each ACL as arguments of `kafka-acls.sh`, with the log message that its absence causes.

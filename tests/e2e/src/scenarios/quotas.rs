@@ -13,7 +13,7 @@ use cybermesh::produce::Producer;
 use cybermesh_api::{pb, status};
 use cybermesh_client::Client;
 use cybermesh_ingest::kafka::Sender;
-use cybermesh_ingest::source::{Record, event_meta, parse_dead_letter};
+use cybermesh_ingest::source::{Record, bundle_meta, parse_dead_letter};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::{Code, ItemId};
 use tokio::task::JoinSet;
@@ -84,12 +84,12 @@ async fn scenario(
     ensure(refused > 0, || "no gRPC call was refused with `quota.exceeded` and a wait".into())?;
     let retried = traffic.settle(cluster, &mut control).await?;
 
-    let last = |producer: &Producer| (producer.keys.bundle().kid().0, producer.seq - 1);
+    let last = |producer: &Producer| (producer.keys.key_list().kid().0, producer.seq - 1);
     let sent: Sent = traffic.others.iter().map(last).collect();
     let chain = cluster.check_invariants(&sent).await?;
     let mut table = Vec::new();
     for (route, start, end) in phases {
-        let decided = chain.applied_between(traffic.flooder.keys.bundle().kid().0, start, end);
+        let decided = chain.applied_between(traffic.flooder.keys.key_list().kid().0, start, end);
         let decided = decided.saturating_sub(if route == Route::Grpc { 60 * QUOTA as usize } else { 0 });
         let allowed = end.saturating_sub(start).as_secs_f64() * QUOTA as f64;
         let percent = 100.0 * decided as f64 / allowed;
@@ -200,7 +200,7 @@ impl Traffic {
         let mut node = client.raw().clone();
         self.calls.spawn(async move {
             let answer =
-                node.submit(pb::SubmitRequest { item: Some(pb::submit_request::Item::Event(event)) }).await;
+                node.submit(pb::SubmitRequest { item: Some(pb::submit_request::Item::Bundle(event)) }).await;
             let refusal = answer.err().as_ref().and_then(status::to_refusal);
             refusal.is_some_and(|refusal| {
                 refusal.code == Code::QuotaExceeded && refusal.retry_after_ms > Some(0)
@@ -214,7 +214,7 @@ impl Traffic {
         self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
         let is_written = self.writer.delivery_reports().iter().all(|(_, written)| written.is_ok());
         ensure(is_written, || "the broker refused a record".into())?;
-        Ok(event_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id)
+        Ok(bundle_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id)
     }
 
     /// Waits for the fate of every record, ends the quota, and retries the dead letters. Returns the number of events that
@@ -247,5 +247,5 @@ impl Traffic {
 fn over_quota(control: &ControlObserver) -> BTreeSet<ItemId> {
     let letters = control.dead_letters.iter().cloned().filter_map(parse_dead_letter);
     let letters = letters.filter(|letter| letter.code == Code::QuotaExceeded.name());
-    letters.filter_map(|letter| Some(event_meta(&letter.record).ok()?.id)).collect()
+    letters.filter_map(|letter| Some(bundle_meta(&letter.record).ok()?.id)).collect()
 }

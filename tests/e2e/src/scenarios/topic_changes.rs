@@ -55,7 +55,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.reconnect(&connection)?;
     producers.write(RECORDS)?;
     producers.check_outcomes(cluster, &mut control).await?;
-    bridges::await_bus(cluster, producers.written).await?;
+    bridges::await_bus(cluster, producers.records).await?;
     let goal = cluster.height().await + BLOCKS;
     cluster
         .until("positions are on disk", async |cluster| cluster.all(|status| status.certified >= goal).await)

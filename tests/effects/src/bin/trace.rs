@@ -12,7 +12,7 @@ struct Arguments {
     /// The seed of the scenario.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// The minimum number of items in the trace.
+    /// The minimum number of transactions in the trace.
     #[arg(long, default_value_t = 10_000)]
     events: usize,
     /// The maximum number of items in a block.
@@ -28,8 +28,8 @@ fn main() -> std::io::Result<()> {
     let mut written = 0;
     while written < arguments.events {
         let items = scenario.block(&fixture, arguments.block);
-        written += items.len();
         let applied = fixture.batches(scenario.now_ms, vec![items.clone()]);
+        written += applied.items.len();
         writeln!(out, "{}", trace::block(&fixture, &scenario, &items, &applied))?;
     }
     out.flush()

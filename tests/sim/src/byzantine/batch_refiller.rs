@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use cybermesh_proto::BatchId;
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, Proposal};
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{BatchId, Count};
 
 use super::swaps::Swaps;
 use super::toolkit::packet_of;
@@ -24,7 +24,7 @@ fn refilled(context: &Context<'_>, batch: &Batch) -> Option<Rc<Packet>> {
     let mut items: Vec<Item> = batch.items.to_vec();
     items.push(items.first()?.clone());
     let header = BatchHeader {
-        count: Count::new(items.len() as u64),
+        count: Batch::transaction_count(&items),
         bytes: Batch::item_bytes(&items),
         root: Batch::root(&items),
         ..batch.header.clone()

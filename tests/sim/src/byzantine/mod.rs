@@ -7,6 +7,7 @@
 mod attestation_liar;
 mod batch_refiller;
 mod batch_withholder;
+mod bundle_forger;
 mod claim_liar;
 mod clock_cheat;
 mod disk_filler;
@@ -67,6 +68,7 @@ pub const BEHAVIOURS: &[(&str, Constructor)] = &[
     ("stuffer", || Box::<stuffer::Stuffer>::default()),
     ("number-jumper", || Box::<number_jumper::NumberJumper>::default()),
     ("snapshot-liar", || Box::<snapshot_liar::SnapshotLiar>::default()),
+    ("bundle-forger", || Box::<bundle_forger::BundleForger>::default()),
     ("split-brain", || Box::<split_brain::SplitBrain>::default()),
 ];
 

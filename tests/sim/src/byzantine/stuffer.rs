@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Proposal};
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{BatchSeq, Count, Epoch, Height};
+use cybermesh_proto::{BatchSeq, Epoch, Height};
 
 use super::swaps::Swaps;
 use super::toolkit::packet_of;
@@ -32,7 +32,7 @@ pub struct Stuffer {
     last: BatchSeq,
 }
 
-/// Finds a large event in a stored batch.
+/// Finds a large bundle in a stored batch.
 pub(super) fn large_event(context: &Context<'_>) -> Option<Item> {
     let batches = context.payload().batches().filter_map(|(_, packet)| packet.decode::<Batch>());
     let mut events = batches.flat_map(|batch| batch.items.into_vec());
@@ -53,7 +53,7 @@ pub(super) fn full_batch(
         epoch: context.committee().epoch,
         batch_seq: number,
         reg: context.state().newest_certified().map_or(Height::ZERO, |newest| newest.decision.height),
-        count: Count::new(items.len() as u64),
+        count: Batch::transaction_count(&items),
         bytes: Batch::item_bytes(&items),
         root: Batch::root(&items),
     };

@@ -213,7 +213,7 @@ impl Measurement {
         let led = self.meter()?.proposed.len();
         if led > self.fed {
             self.fed = led;
-            let item = self.world.event(None);
+            let item = self.world.bundle(1);
             let (World { nodes, env, .. }, node) = (&mut self.world, self.running[led % self.running.len()]);
             nodes[node].submit(env, item);
         }

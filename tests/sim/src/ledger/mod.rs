@@ -18,6 +18,7 @@ use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::rows::keys;
 use cybermesh_executor::view::{View, ViewError};
+use cybermesh_mempool::ItemOutcome;
 use cybermesh_proto::audit::{AgentChange, AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -46,8 +47,10 @@ pub struct Executed {
     pub execution: Execution,
     /// The state after the block.
     pub state: Rc<State>,
-    /// The outcome of each item.
+    /// The outcome of each transaction.
     pub items: Vec<DecidedItem>,
+    /// The same outcomes, grouped by the items of the batches.
+    pub outcomes: Vec<ItemOutcome>,
     /// The batches of the block.
     pub batches: Vec<BatchId>,
     /// The headers of these batches.
@@ -125,14 +128,13 @@ impl Ledger {
         &mut self,
         before: &State,
         block: &Block,
-        batches: Vec<Batch>,
+        batches: &[Batch],
         signatures: &dyn SignatureCheck,
     ) -> Result<Rc<Executed>, ViewError> {
         let payload = batches.iter().map(|batch| batch.header.clone()).collect();
         let refused =
             |refusal| ViewError::Fault(format!("a decided batch contains an invalid item: {refusal}"));
-        let ready =
-            batches.into_iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>().map_err(refused)?;
+        let ready = batches.iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>().map_err(refused)?;
         let branch = branch::at(&before.branch, before.height())?;
         let applied =
             apply(branch.borrow().store(), &self.chain, signatures, &before.parent, &block.header, &ready)?;
@@ -144,6 +146,7 @@ impl Ledger {
         let executed = Rc::new(Executed {
             execution,
             state: Rc::new(State { branch, parent, epoch }),
+            outcomes: ItemOutcome::of_block(batches, &applied.items),
             items: applied.items,
             batches: block.batches.iter().map(|one| one.id).collect(),
             payload,
@@ -164,7 +167,15 @@ impl Executed {
         let parent = Parent { decision: execution.decision.hash(), ..self.state.parent };
         let state = Rc::new(State { parent, ..State::clone(&self.state) });
         let (items, batches, payload) = (self.items.clone(), self.batches.clone(), self.payload.clone());
-        Self { execution, state, items, batches, payload, agents: self.agents.clone() }
+        Self {
+            execution,
+            state,
+            items,
+            outcomes: self.outcomes.clone(),
+            batches,
+            payload,
+            agents: self.agents.clone(),
+        }
     }
 }
 

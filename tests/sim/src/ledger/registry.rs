@@ -65,7 +65,7 @@ impl Registry for StateRegistry<'_> {
                 tenant: known.tenant.as_str().into(),
                 types: known.terms.types,
                 demand: known.terms.demand,
-                bundle: Arc::new(known.bundle),
+                key_list: Arc::new(known.key_list),
             })
         }))
     }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_consensus::Input;
+use cybermesh_consensus::{Input, Load};
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::BlockId;
 use cybermesh_proto::consensus::{BatchRef, Block};
@@ -56,6 +56,10 @@ impl Node {
         let execution = Box::new(executed.execution.clone());
         self.process.result = Some((block, executed));
         self.feed(env, Input::Executed(execution, duration));
+        if let Some(percent) = env.plan.core.full_percent {
+            let busy_percent = if env.rng.below(100) < percent { 100 } else { 0 };
+            self.feed(env, Input::Load(Load { busy_percent, events_per_s: 10_000 }));
+        }
     }
 
     /// Returns the result of a block. If execution fails, the node reports a violation and stops.
@@ -65,9 +69,9 @@ impl Node {
             Some(known) => Rc::clone(known),
             None => {
                 let batch = |one: &BatchRef| self.disks.payload.batch(&one.id)?.batch();
-                let batches = block.batches.iter().filter_map(batch).collect();
+                let batches: Vec<_> = block.batches.iter().filter_map(batch).collect();
                 let setup = Rc::clone(&env.setup);
-                match env.ledger.execute(&head, block, batches, setup.scheme.check()) {
+                match env.ledger.execute(&head, block, &batches, setup.scheme.check()) {
                     Ok(executed) => executed,
                     Err(error) => {
                         env.checker.violation(

@@ -6,13 +6,13 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_consensus::codec::Inbound;
-use cybermesh_executor::applied::DecidedItem;
 use cybermesh_mempool::{
     Admission, BatchData, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker,
-    DiskSpace, Effect, Input, ItemOutcome, PoolSettings, Rechecked, Source, Start,
+    DiskSpace, Effect, Input, PoolSettings, Rechecked, Source, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, SyncRequest};
 use cybermesh_proto::snapshot::PastBlock;
@@ -33,6 +33,8 @@ pub(crate) struct Mempool {
     clock_offset: u64,
     /// The virtual times of the polls that are in the event queue.
     polls: BTreeSet<u64>,
+    /// The pace that the machine knows.
+    pace: Duration,
     /// The items that this process has accepted and not dropped.
     pub(crate) accepted: BTreeSet<ItemId>,
 }
@@ -60,8 +62,8 @@ impl Node {
         let unordered: Vec<_> = unordered.filter_map(|(_, packet)| packet.batch()).collect();
         let mut final_items = Vec::new();
         for batch in unordered.iter().filter(|batch| self.is_author(&batch.header)) {
-            let items = batch.items.iter().filter_map(|item| item.identity().ok());
-            final_items.extend(items.filter(|id| self.has_final_outcome(env, *id)));
+            let items = batch.items.iter().filter(|item| self.has_final_outcome(env, item));
+            final_items.extend(items.filter_map(|item| item.identity().ok()));
             if batch.header.reg <= self.process.applied {
                 env.checker.owns_batch(self.number, self.incarnation, batch);
             }
@@ -79,8 +81,13 @@ impl Node {
             final_items,
         });
         let clock_offset = now.get() - env.now;
-        self.process.mempool =
-            Some(Mempool { machine, clock_offset, polls: BTreeSet::new(), accepted: BTreeSet::new() });
+        self.process.mempool = Some(Mempool {
+            machine,
+            clock_offset,
+            polls: BTreeSet::new(),
+            pace: env.config.pace_min,
+            accepted: BTreeSet::new(),
+        });
         self.perform_batch_effects(env, effects);
         self.feed_mempool(env, Input::Disk(self.disk_space));
     }
@@ -93,6 +100,18 @@ impl Node {
         self.disk_space = space;
         if self.process.mempool.is_some() {
             self.feed_mempool(env, Input::Disk(space));
+        }
+    }
+
+    /// Tells the machine the core's pace if that pace has changed.
+    pub(super) fn tell_pace(&mut self, env: &mut Env, pace: Duration) {
+        if let Some(mempool) = &mut self.process.mempool
+            && std::mem::replace(&mut mempool.pace, pace) != pace
+        {
+            if pace > Duration::from_millis(60) {
+                env.inject("pace above 60 ms");
+            }
+            self.feed_mempool(env, Input::Pace(pace));
         }
     }
 
@@ -267,7 +286,7 @@ impl Node {
     /// Checks an item and gives it to the machine, like the engine's `admission` thread.
     pub(crate) fn admit(&mut self, env: &mut Env, item: Item) {
         let Some(item) = self.check_item(env, item) else { return };
-        if !self.has_final_outcome(env, item.id()) {
+        if !self.has_final_outcome(env, item.item()) {
             let (state, now_ms) = (Rc::clone(self.applied_state(env)), self.clock(env.now).get() / 1000);
             let mut items = vec![item];
             state.read(|view| self.mempool().machine.limit(view, now_ms, &mut items));
@@ -275,16 +294,13 @@ impl Node {
         }
     }
 
-    /// Returns whether a real node would find the final outcome of an item in its events window.
-    fn has_final_outcome(&self, env: &Env, id: ItemId) -> bool {
-        env.checker.is_final_between(id, self.disks.state.floors().events, self.process.applied)
+    /// Returns whether a real node would find a final outcome for each transaction of an item in its events window.
+    fn has_final_outcome(&self, env: &Env, item: &Item) -> bool {
+        env.checker.has_outcomes_between(item, self.disks.state.floors().events, self.process.applied)
     }
 
     pub(super) fn mempool_applied(&mut self, env: &mut Env, applied: &Applied) {
-        let outcome = |item: &DecidedItem| {
-            Some(ItemOutcome { id: item.id, code: Code::from_number(item.outcome)?, batch: item.batch })
-        };
-        let outcomes = applied.executed.items.iter().filter_map(outcome).collect();
+        let outcomes = applied.executed.outcomes.clone();
         self.feed_mempool(env, Input::Applied(BlockSummary::new(&applied.block), outcomes));
         env.checker.check_expired_batches(self.number, self.process.applied, &self.disks.payload);
     }

@@ -191,6 +191,8 @@ impl Node {
             None => core.step(input),
         };
         env.checker.loaded(self.number, core.committee().set.n(), core.load());
+        let pace = core.pace();
+        self.tell_pace(env, pace);
         self.perform_all(env, effects);
     }
 }

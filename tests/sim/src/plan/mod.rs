@@ -173,12 +173,16 @@ pub struct Load {
     pub from_ms: u64,
     /// The end of the load, or 0 for one second after healing.
     pub until_ms: u64,
-    /// The mean interval between transactions. Each transaction causes at most one block, so the rate sets the
+    /// The mean interval between submissions. Each submission causes at most one block, so the rate sets the
     /// number of decisions and the cost of a run.
     pub every_ms: u64,
     /// Whether all intervals equal `every_ms`.
     pub regular: bool,
-    /// The percentage of transactions that set a due time.
+    /// The most findings in a bundle. Half of the bundles have one finding.
+    pub bundle_most: u64,
+    /// The percentage of larger bundles whose producer crashes, and then bundles the same findings differently.
+    pub rebundle_percent: u64,
+    /// The percentage of submissions that set a due time.
     pub due_percent: u64,
     /// The delay until such a due time.
     pub due_ms: [u64; 2],
@@ -203,6 +207,8 @@ impl Default for Load {
             until_ms: 0,
             every_ms: 120,
             regular: false,
+            bundle_most: 4,
+            rebundle_percent: 20,
             due_percent: 0,
             due_ms: [200, 2_000],
             payload_bytes: 0,
@@ -232,6 +238,8 @@ pub struct Settings {
     /// The probability, in percent, that a node reports waiting items. A node draws again whenever it
     /// gains or runs out of payload.
     pub unsettled_percent: Option<u64>,
+    /// The probability, in percent, that a node measures full cores. A node measures after each execution.
+    pub full_percent: Option<u64>,
 }
 
 /// The bounds that the property checker enforces.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use cybermesh_mempool::{CheckedBatch, CheckedItem, DroppedItem, Lane};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Header};
 use cybermesh_proto::genesis::Limits;
+use cybermesh_proto::limits::BLOCK_TRANSACTIONS_MAX;
 use cybermesh_proto::{Epoch, Height, ItemId, Refusal};
 
 use super::{Checker, RunStatus};
@@ -107,6 +108,7 @@ impl Checker {
         self.batches.ordered.extend(&executed.batches);
         let limits = self.payload.limits;
         let bytes: u64 = executed.payload.iter().map(|batch| batch.bytes.get()).sum();
+        let count: u64 = executed.payload.iter().map(|batch| batch.count.get()).sum();
         let readable = 2 * u64::from(limits.registry_lag);
         let foreign = |batch: &&BatchHeader| {
             batch.epoch != header.epoch
@@ -115,6 +117,8 @@ impl Checker {
         };
         let wrong = if bytes > limits.block_bytes.into() {
             Some(format!("{bytes} bytes"))
+        } else if count > BLOCK_TRANSACTIONS_MAX as u64 || count != executed.items.len() as u64 {
+            Some(format!("{count} transactions with {} outcomes", executed.items.len()))
         } else {
             let found = executed.payload.iter().find(foreign);
             found.map(|batch| format!("a batch of epoch {} and registry {}", batch.epoch, batch.reg))

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_proto::consensus::Header;
+use cybermesh_proto::consensus::{Header, Item};
 use cybermesh_proto::{BatchId, Class, Code, Epoch, Height, ItemId, View};
 
 use super::{Checker, RunStatus};
+use crate::accounts::transaction_ids;
 use crate::ledger::Executed;
 use crate::setup::START_US;
 
@@ -25,8 +26,11 @@ pub(super) struct Progress {
     certified: Height,
     /// The cluster's certified height at the time when each node last stored a certificate or started.
     certifies: BTreeMap<u32, Height>,
-    /// The height and code of each item's final outcome.
-    finals: BTreeMap<ItemId, (Height, Code)>,
+    /// The height of each transaction's first final outcome.
+    finals: BTreeMap<ItemId, Height>,
+    /// The height at which each item of a batch first had only final outcomes. Other bundles may have decided
+    /// its events before.
+    final_items: BTreeMap<ItemId, Height>,
     /// The unordered honest batches created after progress resumed, each with the cluster's view at its
     /// creation.
     batches: BTreeMap<BatchId, (Epoch, View)>,
@@ -44,6 +48,7 @@ impl Progress {
             certified: Height::ZERO,
             certifies: BTreeMap::new(),
             finals: BTreeMap::new(),
+            final_items: BTreeMap::new(),
             batches: BTreeMap::new(),
         }
     }
@@ -100,13 +105,27 @@ impl Checker {
     }
 
     pub(super) fn record_outcomes(&mut self, header: &Header, executed: &Executed) {
-        let progress = &mut self.progress;
         for item in &executed.items {
             let code = Code::from_number(item.outcome).filter(|code| code.class() == Class::Final);
-            if let Some(code) = code {
-                progress.finals.entry(item.id).or_insert((header.height, code));
+            if code.is_none() || self.progress.finals.contains_key(&item.id) {
+                continue;
+            }
+            self.progress.finals.insert(item.id, header.height);
+            // No producer gives one number to two events.
+            if matches!(code, Some(Code::EventSeqUsed | Code::EventSeqTaken)) {
+                let what = format!("the first outcome of event {} says that its number is used", item.id);
+                self.report(RunStatus::Diverged, "no-event-is-lost", None, what);
             }
         }
+        for item in &executed.outcomes {
+            if item.codes.iter().all(|code| code.class() == Class::Final) {
+                self.progress.final_items.entry(item.id).or_insert(header.height);
+            }
+            if item.codes.contains(&Code::EventSeqUsed) && item.codes.contains(&Code::EventApplied) {
+                self.note("bundle with used and unused numbers".to_owned());
+            }
+        }
+        let progress = &mut self.progress;
         let included: Vec<_> = executed.batches.iter().filter_map(|id| progress.batches.remove(id)).collect();
         let Some(more) = self.bounds.inclusion_views_more.filter(|_| self.bounds.live) else {
             return;
@@ -154,16 +173,24 @@ impl Checker {
         }
     }
 
-    /// Whether the outcome of an item is certified.
+    /// Whether the outcome of a transaction is certified.
     #[must_use]
     pub fn is_final(&self, item: ItemId) -> bool {
         let known = self.progress.finals.get(&item);
-        known.is_some_and(|(height, _)| *height <= self.progress.certified)
+        known.is_some_and(|height| *height <= self.progress.certified)
     }
 
-    /// Whether an item got its final outcome above `floor` and not above `height`.
+    /// Whether a block has ordered an item with only final outcomes, above `floor` and not above `height`.
     pub(crate) fn is_final_between(&self, item: ItemId, floor: Height, height: Height) -> bool {
-        self.progress.finals.get(&item).is_some_and(|(ended, _)| floor < *ended && *ended <= height)
+        self.progress.final_items.get(&item).is_some_and(|ended| floor < *ended && *ended <= height)
+    }
+
+    /// Whether each transaction of an item got a final outcome in that range, in this item or in other bundles.
+    pub(crate) fn has_outcomes_between(&self, item: &Item, floor: Height, height: Height) -> bool {
+        let is_final =
+            |id| self.progress.finals.get(id).is_some_and(|ended| floor < *ended && *ended <= height);
+        item.identity().is_ok_and(|id| self.is_final_between(id, floor, height))
+            || transaction_ids(item).iter().all(is_final)
     }
 
     /// Returns the newest decided height and the newest view of any honest node.

@@ -1,4 +1,4 @@
-//! Checks that no honest leader orders a batch twice, and that an item takes effect at most once.
+//! Checks that no honest leader orders a batch twice, and that a transaction takes effect at most once.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use cybermesh_proto::{BatchId, Code, Height, ItemId};
 use super::{Checker, RunStatus};
 use crate::ledger::Executed;
 
-/// The heights at which batches were ordered and items took effect.
+/// The heights at which batches were ordered and transactions took effect.
 #[derive(Debug, Default)]
 pub(super) struct Uniqueness {
     ordered: BTreeMap<BatchId, Height>,

@@ -1,16 +1,19 @@
 //! Simulated clients. A client relies on one node until that node stops or drops the item. Some clients also
-//! retry early, so an item may be ordered twice but must take effect once.
+//! retry early, and some producers crash and bundle their events differently. An event may therefore be ordered
+//! twice, but must take effect once.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::ItemId;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::event::v1 as pb;
 
 use super::World;
 use super::env::{Event, Submission};
-use crate::accounts::{PRODUCERS, agent_path, change_parameter, change_validators};
+use crate::accounts::{PRODUCERS, agent_path, change_parameter, change_validators, transaction_ids};
 use crate::node::Node;
 use crate::plan::Change;
 use crate::setup::START_US;
@@ -25,10 +28,17 @@ const FLOODER: usize = PRODUCERS + 1;
 const FLOOD_US: u64 = 250_000;
 /// One client in four retries even while the first node still has its item.
 const IMPATIENT: u64 = 4;
+/// A crashed producer is back within 100 ms, so its bundles may meet in one batch, in one block or in several.
+const RESTART_US: u64 = 100_000;
 
 /// The submitted items and the clients' counters.
 pub struct Clients {
+    /// The transactions that must become final.
     items: Vec<ItemId>,
+    submissions: u64,
+    /// The source of bundle sizes, nonces and crashes of producers. A change of the load thus leaves the seed's
+    /// other draws in place.
+    rng: Rng,
     /// The next sequence number of each producer, the operator and the flooding producer.
     seqs: [u64; FLOODER + 1],
     /// The member that joins next.
@@ -38,11 +48,11 @@ pub struct Clients {
 impl Clients {
     /// Creates the clients of a cluster with `n` validators.
     #[must_use]
-    pub const fn new(n: usize) -> Self {
-        Self { items: Vec::new(), seqs: [1; FLOODER + 1], spare: n }
+    pub fn new(n: usize, seed: u64) -> Self {
+        Self { items: Vec::new(), submissions: 0, rng: Rng::chacha(!seed), seqs: [1; FLOODER + 1], spare: n }
     }
 
-    /// All items so far.
+    /// All transactions so far.
     pub fn items(&self) -> impl Iterator<Item = ItemId> {
         self.items.iter().copied()
     }
@@ -55,8 +65,10 @@ impl Clients {
 
     fn submission(&mut self, item: Item, change: Option<Change>) -> Rc<Submission> {
         let id = item.identity().expect("clients build valid items");
-        self.items.push(id);
-        Rc::new(Submission { number: self.items.len() as u64, id, item, change, given: Cell::new(None) })
+        let ids = transaction_ids(&item);
+        self.items.extend(&ids);
+        self.submissions += 1;
+        Rc::new(Submission { number: self.submissions, id, ids, item, change, given: Cell::new(None) })
     }
 }
 
@@ -91,7 +103,7 @@ impl World {
         self.env.after(FLOOD_US, Event::Flood);
     }
 
-    /// Submits an event and schedules the next client.
+    /// Submits a rule request or findings, and schedules the next client.
     pub(super) fn next_client(&mut self) {
         let env = &mut self.env;
         if env.now >= env.plan.load_until_ms() * 1_000 {
@@ -102,11 +114,42 @@ impl World {
         let pause =
             if load.regular { load.every_ms * 1_000 } else { env.rng.between(1, 2 * load.every_ms * 1_000) };
         env.after(pause, Event::NextClient);
-        let item = self.event(ttl_ms);
-        self.send(item);
+        if let Some(ttl_ms) = ttl_ms {
+            let rule = self.rule(ttl_ms);
+            self.send(rule);
+            return;
+        }
+        let rng = &mut self.clients.rng;
+        let count = if rng.chance(0.5) { 1 } else { rng.between(1, load.bundle_most) };
+        if count > 1 && rng.below(100) < load.rebundle_percent {
+            return self.crash_and_rebundle(count);
+        }
+        let bundle = self.bundle(count);
+        self.send(bundle);
     }
 
-    /// Submits an event until it is final.
+    /// Hands a part of some findings to a node and forgets that bundle. The restarted producer sends all the findings
+    /// in two other bundles.
+    fn crash_and_rebundle(&mut self, count: u64) {
+        self.env.inject("rebundled");
+        let (producer, findings) = self.findings(count);
+        let (setup, rng) = (Rc::clone(&self.env.setup), &mut self.clients.rng);
+        let first = rng.index(findings.len());
+        let last = first + rng.index(findings.len() - first);
+        let forgotten = setup.accounts.bundle(producer, &findings[first..=last], rng);
+        let node = rng.index(self.nodes.len());
+        if self.nodes[node].is_up() {
+            self.nodes[node].submit(&mut self.env, forgotten);
+        }
+        let (older, newer) = findings.split_at(rng.index(findings.len()));
+        let restart_us = rng.between(1, RESTART_US);
+        for part in [older, newer].into_iter().filter(|part| !part.is_empty()) {
+            let bundle = setup.accounts.bundle(producer, part, &mut self.clients.rng);
+            self.env.after(restart_us, Event::Submit(self.clients.submission(bundle, None), 0));
+        }
+    }
+
+    /// Submits an item until it is final, and returns its ID.
     pub(super) fn send(&mut self, item: Item) -> ItemId {
         let submission = self.clients.submission(item, None);
         self.submit(Rc::clone(&submission), 0);
@@ -115,7 +158,7 @@ impl World {
 
     /// Submits one item of each kind, and returns their IDs.
     pub(super) fn submit_event_and_system_item(&mut self) -> [ItemId; 2] {
-        let event = self.event(None);
+        let event = self.bundle(1);
         let action = change_parameter("quarantine_heights", self.env.plan.executor.quarantine_heights);
         [self.clients.submission(event, None), self.transaction(action, None)].map(|submission| {
             self.submit(Rc::clone(&submission), 0);
@@ -123,22 +166,29 @@ impl World {
         })
     }
 
-    /// Builds the next finding, or a rule request if `ttl_ms` is given.
-    pub fn event(&mut self, ttl_ms: Option<u64>) -> Item {
-        let (accounts, now_ms) = (&self.env.setup.accounts, (START_US + self.env.now) / 1_000);
-        match ttl_ms {
-            Some(ttl_ms) => {
-                let seq = self.clients.seq(PRODUCERS);
-                let agent = (seq as usize).checked_rem(self.env.plan.load.agents);
-                accounts.rule(seq, now_ms, ttl_ms, agent.map(agent_path).unwrap_or_default())
-            }
-            None => {
-                let producer = self.clients.items.len() % PRODUCERS;
-                let seq = self.clients.seq(producer);
-                let payload = if seq.is_multiple_of(3) { self.env.plan.load.payload_bytes } else { 0 };
-                accounts.finding(producer, seq, now_ms, payload)
-            }
-        }
+    /// Builds the next rule request.
+    fn rule(&mut self, ttl_ms: u64) -> Item {
+        let (seq, now_ms) = (self.clients.seq(PRODUCERS), (START_US + self.env.now) / 1_000);
+        let agent = (seq as usize).checked_rem(self.env.plan.load.agents);
+        self.env.setup.accounts.rule(seq, now_ms, ttl_ms, agent.map(agent_path).unwrap_or_default())
+    }
+
+    /// Builds a bundle of the next `count` findings.
+    pub fn bundle(&mut self, count: u64) -> Item {
+        let (producer, findings) = self.findings(count);
+        self.env.setup.accounts.bundle(producer, &findings, &mut self.clients.rng)
+    }
+
+    /// Returns the producer whose turn it is, and its next findings.
+    fn findings(&mut self, count: u64) -> (usize, Vec<pb::Event>) {
+        let (producer, now_ms) =
+            (self.clients.submissions as usize % PRODUCERS, (START_US + self.env.now) / 1_000);
+        let findings = (0..count).map(|_| {
+            let seq = self.clients.seq(producer);
+            let payload = if seq.is_multiple_of(3) { self.env.plan.load.payload_bytes } else { 0 };
+            self.env.setup.accounts.finding(producer, seq, now_ms, payload)
+        });
+        (producer, findings.collect())
     }
 
     /// Submits a change of the validator set. `number` selects the validator that leaves.
@@ -184,14 +234,14 @@ impl World {
     }
 
     fn transaction(&mut self, action: Action, change: Option<Change>) -> Rc<Submission> {
-        let (setup, nonce) = (&self.env.setup, self.clients.items.len() as u64);
+        let (setup, nonce) = (&self.env.setup, self.clients.submissions);
         let item = setup.accounts.governance(setup.genesis.chain(), nonce, action);
         self.clients.submission(item, change)
     }
 
     /// Submits an item unless it is final, and schedules the next attempt.
     pub(super) fn submit(&mut self, submission: Rc<Submission>, attempt: u32) {
-        if self.env.checker.is_final(submission.id) {
+        if submission.ids.iter().all(|id| self.env.checker.is_final(*id)) {
             return;
         }
         let retry = self.env.plan.load.retry_ms * 1_000;

@@ -201,12 +201,14 @@ pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// An item that a client submits until it is final.
+/// An item that a client submits until all its transactions are final.
 pub struct Submission {
     /// The serial number of the submission.
     pub number: u64,
     /// The item's ID.
     pub id: ItemId,
+    /// The IDs of its transactions.
+    pub ids: Vec<ItemId>,
     /// The item.
     pub item: Item,
     pub(super) change: Option<Change>,

@@ -111,7 +111,7 @@ impl World {
             injected: BTreeMap::new(),
             meter: None,
         };
-        let clients = Clients::new(n);
+        let clients = Clients::new(n, seed);
         let mut world = Self { nodes, env, clients, fleet: Fleet::default(), events: 0, goal: None };
         world.prepare();
         world

@@ -16,7 +16,7 @@ use cybermesh_executor::agent::{self, Moment};
 use cybermesh_executor::rows::{AgentRow, keys, read};
 use cybermesh_keys::Fast;
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::event_type::AGENT_ENROL;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, AgentEvent};
@@ -30,7 +30,7 @@ use tonic::Status;
 use utoipa::ToSchema;
 
 use super::AppState;
-use super::events::{SubmitBody, event_bytes};
+use super::events::{SubmitBody, bundle_bytes};
 use super::views::{Binary, Json};
 use crate::access::{AGENT_PREFIX, Access};
 use crate::api::connection::ConnectionInfo;
@@ -85,7 +85,7 @@ pub(super) async fn enrol(
     recorder.check_writable()?;
     let too_large =
         |_| Refusal::new(Code::WireTooLarge, format!("an enrolment has at most {BODY_MAX} bytes"));
-    let bytes = event_bytes(&headers, &to_bytes(body, BODY_MAX).await.map_err(too_large)?)?;
+    let bytes = bundle_bytes(&headers, &to_bytes(body, BODY_MAX).await.map_err(too_large)?)?;
     let verified = async {
         let enrolment = decode(&bytes, &tenant)?;
         let signed = access.agents().verify_ticket(engine, from, enrolment.signed).await?;
@@ -130,7 +130,8 @@ pub(super) async fn enrol(
 
 /// Checks the fields that do not depend on the state.
 fn decode(bytes: &[u8], tenant: &str) -> Result<Enrolment, Refusal> {
-    let signed = SignedEvent::decode(bytes)?;
+    // A bundle with an enrolment has no other event.
+    let signed = Bundle::decode(bytes.to_vec())?.first().clone();
     let invalid =
         || Refusal::new(Code::AgentRequest, format!("expected an {AGENT_ENROL} for the tenant of the route"));
     if signed.event().r#type != AGENT_ENROL {
@@ -138,7 +139,7 @@ fn decode(bytes: &[u8], tenant: &str) -> Result<Enrolment, Refusal> {
     }
     match AgentEvent::read(signed.event())? {
         (path, AgentEvent::Enrol(enrolment)) if tenant_of(path.as_str()) == tenant => {
-            Ok(Enrolment { signed, path: path.to_string(), kid: enrolment.bundle.kid() })
+            Ok(Enrolment { signed, path: path.to_string(), kid: enrolment.key_list.kid() })
         }
         _ => Err(invalid()),
     }

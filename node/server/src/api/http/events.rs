@@ -1,4 +1,4 @@
-//! HTTP handlers that submit an event and return its outcome.
+//! HTTP handlers that submit a bundle and return the outcome of an event.
 
 use std::sync::Arc;
 
@@ -8,9 +8,10 @@ use axum::extract::{Extension, Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_api::pb;
+use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::chain::Topic;
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::message::pb::control::v1::{DeadLetter, PolicyRule};
+use cybermesh_proto::message::pb::control::v1::PolicyRule;
 use cybermesh_proto::{Digest, Height};
 use cybermesh_service::problem::Problem;
 use cybermesh_state::{ItemPosition, is_final};
@@ -43,20 +44,21 @@ pub(super) struct OutcomeQuery {
     records: bool,
 }
 
-/// A JSON request body with a base64-encoded signed event.
+/// A JSON request body with a base64-encoded bundle.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SubmitBody {
-    signed_event: String,
+    bundle: String,
 }
 
-/// The node has admitted an event. The event is not decided yet.
+/// The node has admitted a bundle. Its events are not decided yet.
 #[derive(Serialize, ToSchema)]
 struct Admitted {
-    id: String,
-    /// Whether the node already had the event.
+    /// The ID of each event, in the order of the bundle.
+    ids: Vec<String>,
+    /// Whether the node already had the bundle, or the outcomes of all its events.
     known: bool,
-    /// The path that returns the outcome.
+    /// The path that returns the outcome of the last event.
     outcome: String,
 }
 
@@ -82,18 +84,18 @@ struct EventRecord {
     record: String,
 }
 
-/// Returns the signed event in a request's body, which is JSON or the event itself.
-pub(super) fn event_bytes(headers: &HeaderMap, body: &[u8]) -> Result<Vec<u8>, Problem> {
+/// Returns the bundle in a request's body, which is JSON or the bundle itself.
+pub(super) fn bundle_bytes(headers: &HeaderMap, body: &[u8]) -> Result<Vec<u8>, Problem> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     if !kind.starts_with("application/json") {
         return Ok(body.to_vec());
     }
     let parsed: SubmitBody =
         serde_json::from_slice(body).map_err(|error| Problem::argument(error.to_string()))?;
-    from_base64(&parsed.signed_event).ok_or_else(|| Problem::argument("signed_event: invalid base64"))
+    from_base64(&parsed.bundle).ok_or_else(|| Problem::argument("bundle: invalid base64"))
 }
 
-/// Submits a signed event.
+/// Submits a signed bundle of 1 to 256 events. The node admits or refuses the bundle whole.
 #[utoipa::path(
     post, path = "/v1/events",
     request_body(content((SubmitBody = "application/json"), (Binary = "application/octet-stream"))),
@@ -105,12 +107,12 @@ pub(super) async fn submit_event(
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Response, Problem> {
-    let event = event_bytes(&headers, &body?)?;
-    let received = items::admit(&app.reads, &rights, ItemKind::Event, event).await?;
+    let bundle = bundle_bytes(&headers, &body?)?;
+    let received = items::admit(&app.reads, &rights, ItemKind::Event, bundle).await?;
+    let ids = received.ids.iter().map(ToString::to_string).collect();
     // Without a wait, another pruned node would answer 410 until the event has its outcome.
-    let location = format!("/v1/events/{}?wait_ms=1000", received.id);
-    let body =
-        Json(Admitted { id: received.id.to_string(), known: received.known, outcome: location.clone() });
+    let location = format!("/v1/events/{}?wait_ms=1000", received.ids.last().unwrap_or(&received.id));
+    let body = Json(Admitted { ids, known: received.known, outcome: location.clone() });
     Ok((StatusCode::ACCEPTED, [(header::LOCATION, location)], body).into_response())
 }
 
@@ -153,7 +155,7 @@ pub(super) async fn event(
     }
     let outcome = u16::try_from(decided.outcome).unwrap_or_default();
     let position = ItemPosition { height: Height::new(decided.height), index: decided.index };
-    let item = app.reads.run(&rights, Cost::Rows, move |view| view.item_at(position)).await?;
+    let item = app.reads.run(&rights, Cost::Rows, move |view| Ok(view.transaction(position)?.leaf())).await?;
     let mut body = DecidedEvent { item: views::item(decided.height, &item), receipt: None, records: None };
     if !shows_item {
         body.item.event = None;
@@ -173,7 +175,10 @@ pub(super) async fn event(
 /// that its streams would carry.
 fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<Vec<EventRecord>, ReadError> {
     let time_ms = view.engine.state.time_of(position.height)?.get() / 1000;
-    let (records, items) = view.outbound_with_items(position.height, time_ms)?;
+    let (records, items) = view.outbound_with_items(position.height, time_ms, |row| match row.body {
+        OutboundBody::Item { index, .. } => index == position.index,
+        OutboundBody::Inline(_) => row.topic == Topic::Policy as u16,
+    })?;
     let rests_on_item =
         |rule: PolicyRule| rule.rests_on.iter().any(|event| event.as_slice() == id.as_bytes());
     let mut found = Vec::new();
@@ -182,12 +187,9 @@ fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<
         let leaf = &sent.leaf;
         let is_caused = match topic {
             Topic::Policy => PolicyRule::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
-            // The dead letter of a denied event refers to no item.
-            Topic::Dlq if sent.item.is_none() => DeadLetter::decode(leaf.value.as_slice())
-                .is_ok_and(|dead_letter| dead_letter.event_id == id.as_bytes()),
             _ => sent.item == Some(position.index),
         };
-        let item = sent.item.and_then(|index| items.get(index as usize)).map(|leaf| &leaf.item);
+        let item = sent.item.and_then(|index| items.get(index as usize));
         if is_caused
             && needs::of_topic(topic)
                 .iter()

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use cybermesh_executor::chain::Topic;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_service::problem::Problem;
+use cybermesh_state::store::Transaction;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
@@ -122,7 +122,7 @@ fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, 
     let mut entries =
         vec![FeedEntry { index: None, topic: String::new(), event: None, audience: Audience::CHAIN, data }];
     let time_ms = decision.time_us.get() / 1000;
-    let (sent, items) = view.outbound_with_items(height, time_ms)?;
+    let (sent, items) = view.outbound_with_items(height, time_ms, |_| true)?;
     if sent.len() as u64 != decision.outbox.count.get() {
         return Err(missing_data(format!("the outbound records of height {height}")));
     }
@@ -141,20 +141,20 @@ fn record(
     time_ms: u64,
     index: u32,
     (topic, sent): (Topic, &ProvenRecord),
-    item: Option<&TxLeaf>,
+    item: Option<&Transaction>,
 ) -> FeedEntry {
     let leaf = &sent.leaf;
     let event = if topic == Topic::Events { item.and_then(filter_fields) } else { None };
     // The fields derive from the leaf alone, so they have the audience of the leaf.
     let data = cybermesh_api::json::record(height, time_ms, index, leaf);
-    let audience = Audience::of_record(topic, &leaf.value, item.map(|leaf| &leaf.item));
+    let audience = Audience::of_record(topic, &leaf.value, item);
     let data = FeedData::new(&data, "record", &Value::from(base64(&sent.record)));
     FeedEntry { index: Some(index), topic: leaf.topic.clone(), event, audience, data }
 }
 
 /// The filter fields come from the item, so filters also match rejected events.
-fn filter_fields(item: &TxLeaf) -> Option<FilterFields> {
-    let signed = item.item.event()?;
+fn filter_fields(item: &Transaction) -> Option<FilterFields> {
+    let signed = item.event()?;
     let fields = signed.event();
     let (kind, value) = normalize_subject(&fields.entity_kind, &fields.entity_value);
     let trace = fields.trace.clone().unwrap_or_default();

@@ -6,11 +6,11 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Extension, Query, State};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use cybermesh_executor::rows::{Bundle, KeyRow, Space, decode, keys, read};
+use cybermesh_executor::rows::{KeyListRow, KeyRow, Space, decode, keys, read};
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Role;
-use cybermesh_proto::keys::{Algorithm, KeyBundle};
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_service::problem::Problem;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -74,9 +74,10 @@ pub(super) async fn public_keys(
             if registered.role == Role::Agent || registered.at(height).is_none() {
                 continue;
             }
-            if let Some(Bundle(bundle)) = read(&rows, &keys::key_of(Space::Bundles, &[keys::name_of(&key)]))?
+            if let Some(KeyListRow(key_list)) =
+                read(&rows, &keys::key_of(Space::KeyLists, &[keys::name_of(&key)]))?
             {
-                listed.extend(jwk(&bundle, &registered, compat));
+                listed.extend(jwk(&key_list, &registered, compat));
             }
         }
         Ok(KeySet { keys: listed })
@@ -84,9 +85,9 @@ pub(super) async fn public_keys(
     app.reads.run(&rights, Cost::Block, list).await.map(Json).map_err(Problem::from)
 }
 
-/// Renders the ML-DSA key of a bundle, by default as RFC 9964 defines it.
-fn jwk(bundle: &KeyBundle, registered: &KeyRow, compat: Option<Compat>) -> Option<Jwk> {
-    let (algorithm, key) = bundle.keys().iter().find_map(|one| {
+/// Renders the ML-DSA key of a key list, by default as RFC 9964 defines it.
+fn jwk(key_list: &KeyList, registered: &KeyRow, compat: Option<Compat>) -> Option<Jwk> {
+    let (algorithm, key) = key_list.keys().iter().find_map(|one| {
         let name = match one.algorithm {
             Algorithm::Ed25519 => return None,
             Algorithm::MlDsa44 => "ML-DSA-44",
@@ -95,7 +96,7 @@ fn jwk(bundle: &KeyBundle, registered: &KeyRow, compat: Option<Compat>) -> Optio
         };
         Some((name, URL_SAFE_NO_PAD.encode(one.key.as_slice())))
     })?;
-    let kid = bundle.kid().to_string();
+    let kid = key_list.kid().to_string();
     match compat {
         None => {
             let role = format!("{:?}", registered.role).to_lowercase();

@@ -168,9 +168,9 @@ fn count_verdicts(view: &ClientView, verdicts: &Page) -> Result<Verdicts, ReadEr
         let Some(position) = view.engine.state.positions_of(&finding)?.first().copied() else {
             continue;
         };
-        let item = view.item_at(position)?.item;
+        let item = view.transaction(position)?;
         if let Some(finding) = item.event()
-            && view.sees(&Audience::of_item(&item))
+            && view.sees(&Audience::of_transaction(&item))
         {
             counts.count(&verdict, finding.producer());
         }

@@ -17,6 +17,7 @@ use cybermesh_executor::rows::{KeyRow, Space, keys, read};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Height, Refusal};
 use cybermesh_state::search::{Counted, GroupBy, Order, Paging, Query, SLICE_BYTES, events};
+use cybermesh_state::store::Transaction;
 use cybermesh_state::{ItemPosition, StateError};
 use tonic::Status;
 
@@ -40,7 +41,7 @@ pub(super) struct Listed {
     pub(super) leaf: TxLeaf,
     /// The owner of the producer's key, or nothing if the key is unknown.
     pub(super) producer: String,
-    /// The event as its producer signed it.
+    /// The event with its path and its bundle's signatures.
     signed: Vec<u8>,
 }
 
@@ -224,8 +225,10 @@ impl ClientView {
     ) -> Result<(Vec<Listed>, Option<ItemPosition>), ReadError> {
         let mut events = Vec::new();
         let mut bytes = 0;
+        let mut previous = None;
         for position in positions {
-            let Some(event) = self.listed(position)? else { continue };
+            let transaction = self.transaction_near(position, previous.as_ref())?;
+            let Some(event) = self.listed(position, previous.insert(transaction))? else { continue };
             if events.len() == limit || bytes >= EVENTS_BYTES {
                 return Ok((events, Some(position)));
             }
@@ -236,18 +239,17 @@ impl ClientView {
     }
 
     /// Returns the event at a position, or `None` if the client may not see it.
-    fn listed(&self, position: ItemPosition) -> Result<Option<Listed>, ReadError> {
+    fn listed(&self, position: ItemPosition, transaction: &Transaction) -> Result<Option<Listed>, ReadError> {
         let (state, height) = (&self.engine.state, position.height);
-        let leaf = self.item_at(position)?;
-        if !self.sees(&Audience::of_item(&leaf.item)) {
+        if !self.sees(&Audience::of_transaction(transaction)) {
             return Ok(None);
         }
         let signed =
-            leaf.item.event().ok_or_else(|| missing_data(format!("event {}", format_cursor(position))))?;
+            transaction.event().ok_or_else(|| missing_data(format!("event {}", format_cursor(position))))?;
         let key: Option<KeyRow> = read(&state.current(), &keys::by_kid(Space::Keys, &signed.producer()))?;
         let producer = key.map(|key| key.subject.to_string()).unwrap_or_default();
         let time_ms = state.time_of(height)?.get() / 1000;
-        Ok(Some(Listed { height, time_ms, leaf, producer, signed: signed.received().to_vec() }))
+        Ok(Some(Listed { height, time_ms, leaf: transaction.leaf(), producer, signed: signed.encode() }))
     }
 
     fn top(&self, searched: pb::Searched, by: GroupBy, counted: Counted) -> Result<Top, ReadError> {
@@ -260,7 +262,8 @@ impl ClientView {
                 _ => String::from_utf8_lossy(&group.key).into_owned(),
             };
             let has_event = matches!(by, GroupBy::Column(_)) && bytes < EVENTS_BYTES;
-            let newest = if has_event { self.listed(group.newest)? } else { None };
+            let newest =
+                if has_event { self.listed(group.newest, &self.transaction(group.newest)?)? } else { None };
             bytes += key.len() + newest.as_ref().map_or(0, |event| event.leaf.item.bytes().len());
             groups.push(Group { key, events: group.rows, newest });
         }

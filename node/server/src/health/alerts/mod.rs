@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::checks::{Check, DEBUG_BUNDLE, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
+use super::checks::{Check, DEBUG_REPORT, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
     DAY_MS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING, QUOTA_USED, SILENT_AGENTS, Samples,
     WINDOW_MS,
@@ -114,7 +114,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Failed,
         seen: ["no alarm in five minutes", "the node raised an alarm; count in five minutes: {}"],
         remedy: "read the log line with event=alarm",
-        command: DEBUG_BUNDLE,
+        command: DEBUG_REPORT,
     },
     Alert {
         name: "ValidatorMisbehaves",
@@ -137,7 +137,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Warning,
         seen: ["a sync takes {} ms (p99)", "the node waits {} ms (p99) for its disk before it may vote"],
         remedy: "move data/ to a dedicated or faster disk",
-        command: DEBUG_BUNDLE,
+        command: DEBUG_REPORT,
     },
     Alert {
         name: "DiskFillsSoon",
@@ -206,7 +206,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Failed,
         seen: ["no damage was found", "the node found damage in a store"],
         remedy: "check the disk, and stop no other node",
-        command: DEBUG_BUNDLE,
+        command: DEBUG_REPORT,
     },
     Alert {
         name: "JoinStuck",
@@ -216,7 +216,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Failed,
         seen: ["the node needs no snapshot", "the node is fetching a snapshot"],
         remedy: "read the field `join` of /readyz, and check the peers",
-        command: DEBUG_BUNDLE,
+        command: DEBUG_REPORT,
     },
     Alert {
         name: "TopicsUnusable",
@@ -226,7 +226,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Failed,
         seen: ["no problem is known", "topics would lose records and are not used; problems: {}"],
         remedy: "make the change that the log line with event=topics names",
-        command: DEBUG_BUNDLE,
+        command: DEBUG_REPORT,
     },
     Alert {
         name: "BridgeDown",
@@ -269,7 +269,7 @@ const ALERTS: &[Alert] = &[
             "the bridge went on without records that Kafka lacks; records in five minutes: {}",
         ],
         remedy: "tell the owners of the consumers",
-        command: DEBUG_BUNDLE,
+        command: DEBUG_REPORT,
     },
     Alert {
         name: "SourceExpired",
@@ -282,7 +282,7 @@ const ALERTS: &[Alert] = &[
             "source records have expired unread; ranges in five minutes: {}",
         ],
         remedy: "ask the producers to send the events again",
-        command: DEBUG_BUNDLE,
+        command: DEBUG_REPORT,
     },
     Alert {
         name: "SourceStalled",

@@ -74,7 +74,7 @@ fn rules_of_prometheus_are_current() {
 #[test]
 fn console_knows_every_command_of_a_check() {
     let known = include_str!("../../../../console/commands.js");
-    let others = [CERTIFICATE_HELP, DEBUG_BUNDLE, DOCTOR, FILE_LIMIT, FREE_SPACE, PEERS, SETTINGS, STATUS];
+    let others = [CERTIFICATE_HELP, DEBUG_REPORT, DOCTOR, FILE_LIMIT, FREE_SPACE, PEERS, SETTINGS, STATUS];
     for command in ALERTS.iter().map(|alert| alert.command).chain(others) {
         assert!(known.contains(&format!("  '{command}',\n")), "commands.js lacks {command}");
     }

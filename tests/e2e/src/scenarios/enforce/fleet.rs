@@ -83,7 +83,7 @@ impl Simulated {
         let (info, signer) = (&ticket.info, ticket.key.kid());
         let (path, key) = (format!("{}/{name}", info.scope), SecretKey::generate().map_err(violation)?);
         let enrolment = pb::Enrolment {
-            bundle: encode_canonical(key.bundle()),
+            key_list: encode_canonical(key.key_list()),
             attributes: Vec::new(),
             signatures: key
                 .sign(&Enrolment::signing_bytes(info.genesis, signer, &path))
@@ -94,7 +94,7 @@ impl Simulated {
         let signed = STANDARD.encode(ticket.key.sign_event(&event).map_err(violation)?.bytes());
         let request = Request::post(format!("/v1/domains/{}/nodes", tenant_of(&path)))
             .header("content-type", "application/json")
-            .body(Body::from(serde_json::json!({ "signed_event": signed }).to_string()));
+            .body(Body::from(serde_json::json!({ "bundle": signed }).to_string()));
         let response = readers::http(&transport(&ticket)?, node, request).await?;
         if response.status() != 201 {
             return Err(violation(format!("{path} was not enrolled: {}", readers::json(response).await?)));

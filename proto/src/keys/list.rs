@@ -1,7 +1,7 @@
-//! A bundle contains all public keys of one signer, under one key id (kid).
+//! A key list contains all public keys of one signer, under one key id (kid).
 //!
 //! The encoding is `[[algorithm, key], …]`, strictly ascending by algorithm. The kid is the tagged hash of
-//! this encoding, so no key of a bundle can be replaced without changing the kid.
+//! this encoding, so no key of a key list can be replaced without changing the kid.
 
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
@@ -20,9 +20,9 @@ use crate::{Code, Kid, Refusal};
 /// The length of the longest public key (ML-DSA-87).
 const KEY_BYTES_MAX: usize = 2592;
 
-/// A public key of a bundle.
+/// A public key of a key list.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct BundleKey {
+pub struct ListedKey {
     /// The algorithm.
     pub algorithm: Algorithm,
     /// The key bytes, whose length depends on the algorithm.
@@ -32,8 +32,8 @@ pub struct BundleKey {
 /// The public keys of one signer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
-pub struct KeyBundle {
-    keys: List<BundleKey, SIGNATURES_MAX>,
+pub struct KeyList {
+    keys: List<ListedKey, SIGNATURES_MAX>,
     #[serde(skip)]
     kid: CachedKid,
 }
@@ -43,16 +43,16 @@ pub struct KeyBundle {
 #[derive(Clone, Default, Debug)]
 struct CachedKid(OnceLock<Kid>);
 
-impl KeyBundle {
-    /// Creates a bundle and checks its shape.
+impl KeyList {
+    /// Creates a key list and checks its shape.
     pub fn new(keys: Vec<(Algorithm, Vec<u8>)>) -> Result<Self, Refusal> {
-        let shape = || Refusal::new(Code::KeyBundle, "the bundle has too many keys, or a key is too long");
+        let shape = || Refusal::new(Code::KeyList, "the key list has too many keys, or a key is too long");
         let keys =
-            keys.into_iter().map(|(algorithm, key)| Some(BundleKey { algorithm, key: Blob::new(key)? }));
+            keys.into_iter().map(|(algorithm, key)| Some(ListedKey { algorithm, key: Blob::new(key)? }));
         let keys = keys.collect::<Option<Vec<_>>>().and_then(List::new).ok_or_else(shape)?;
-        let bundle = Self { keys, kid: CachedKid::default() };
-        bundle.check_shape()?;
-        Ok(bundle)
+        let key_list = Self { keys, kid: CachedKid::default() };
+        key_list.check_shape()?;
+        Ok(key_list)
     }
 
     /// Returns the key id.
@@ -63,7 +63,7 @@ impl KeyBundle {
 
     /// The keys, in the order of their algorithms.
     #[must_use]
-    pub fn keys(&self) -> &[BundleKey] {
+    pub fn keys(&self) -> &[ListedKey] {
         &self.keys
     }
 
@@ -74,17 +74,17 @@ impl KeyBundle {
     }
 }
 
-impl Wire for KeyBundle {
-    const NAME: &'static str = "key bundle";
+impl Wire for KeyList {
+    const NAME: &'static str = "key list";
     /// The keys of all four algorithms take 5,900 bytes.
     const BYTES_MAX: usize = 16 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let (keys, code) = (&self.keys, Code::KeyBundle);
-        ensure(!keys.is_empty(), code, || "the bundle is empty".into())?;
+        let (keys, code) = (&self.keys, Code::KeyList);
+        ensure(!keys.is_empty(), code, || "the key list is empty".into())?;
         let ascending = keys.windows(2).all(|pair| matches!(pair, [a, b] if a.algorithm < b.algorithm));
         ensure(ascending, code, || "the keys are not strictly ascending by algorithm".into())?;
-        let length_is_right = |key: &BundleKey| key.key.as_slice().len() == key.algorithm.key_bytes();
+        let length_is_right = |key: &ListedKey| key.key.as_slice().len() == key.algorithm.key_bytes();
         ensure(keys.iter().all(length_is_right), Code::KeyLength, || "a key has the wrong length".into())
     }
 }

@@ -1,7 +1,7 @@
 // The detector reports addresses as findings. The detector has no key: `cybermesh gateway` numbers and signs each
 // event, and a stock Kafka client writes the signed bytes.
 //
-//	go run . -signer signer.sock -broker 127.0.0.1:9092 203.0.113.7
+//	go run ./examples/signer -signer signer.sock -broker 127.0.0.1:9092 203.0.113.7
 package main
 
 import (

@@ -1,0 +1,84 @@
+//! The pace: the time from the timestamp of a block to a child with payload (R13).
+//!
+//! Each block has a fixed cost, so a leader makes fewer blocks as its cores fill:
+//!
+//! ```text
+//!   blocks/s  50 ┤━━━━━━━━━━━━━━━━━━╲
+//!             10 ┤                    ╲━━
+//!                └──────────────────┬──┬── busy time of the cores
+//!                                  65  95 %
+//! ```
+//!
+//! The block rate falls along a straight line, because the cost of blocks is proportional to that rate. Each
+//! measurement moves the rate a quarter of the way to its target. The pace therefore settles without overshoot, even
+//! if the blocks alone could fill the cores.
+//!
+//! Busy cores alone do not slow a quiet chain. Otherwise any client could delay critical events with forged bundles.
+
+use core::time::Duration;
+
+use crate::config::Config;
+
+/// The leader keeps the highest block rate while its cores are at most 65 % busy.
+const RELAXED_PERCENT: u32 = 65;
+/// The leader reaches the lowest block rate when its cores are 95 % busy.
+const FULL_PERCENT: u32 = 95;
+/// Block rates are thousandths of the highest rate, which [`Config::pace_min`] sets.
+const RATE_MAX: u32 = 1000;
+/// The lowest block rate is a fifth of the highest, so a pace of 20 ms grows to 100 ms.
+const RATE_MIN: u32 = 200;
+/// Up to 600 decided events/s keep the highest block rate, whatever fills the cores. Five times as many allow the lowest.
+const QUIET_EVENTS_PER_S: u32 = 600;
+/// One measurement moves the block rate a quarter of the way to its target.
+const SMOOTHING: u32 = 4;
+/// A leader waits at least 4 times as long as its newest execution took. Blocks are executed one at a time, so
+/// execution can fall behind while most cores are idle.
+const EXECUTION_FACTOR: u32 = 4;
+
+/// The load of a node since its previous measurement.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Load {
+    /// The share of the time in which the node's cores were busy, with the work of any process.
+    pub busy_percent: u32,
+    /// The rate at which events got their final outcome.
+    pub events_per_s: u32,
+}
+
+impl Load {
+    /// A driver measures the load every 250 ms while it has work, so the pace follows within about a second.
+    pub const INTERVAL: Duration = Duration::from_millis(250);
+
+    /// Returns the block rate that suits this load.
+    fn rate(self) -> u32 {
+        let idle = FULL_PERCENT.saturating_sub(self.busy_percent);
+        let above_min = idle.saturating_mul(RATE_MAX - RATE_MIN) / (FULL_PERCENT - RELAXED_PERCENT);
+        let by_events = (RATE_MAX * QUIET_EVENTS_PER_S).checked_div(self.events_per_s).unwrap_or(RATE_MAX);
+        RATE_MIN.saturating_add(above_min).max(by_events).min(RATE_MAX)
+    }
+}
+
+/// The measurements that set the pace of this node's proposals.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) struct Pace {
+    /// The smoothed block rate.
+    rate: u32,
+    /// The time that the newest execution took.
+    pub(crate) execution: Duration,
+}
+
+impl Pace {
+    pub(crate) const IDLE: Self = Self { rate: RATE_MAX, execution: Duration::ZERO };
+
+    pub(crate) fn on_load(&mut self, load: Load) {
+        let target = load.rate();
+        let step = self.rate.abs_diff(target).div_ceil(SMOOTHING);
+        self.rate =
+            if target > self.rate { self.rate.saturating_add(step) } else { self.rate.saturating_sub(step) };
+    }
+
+    pub(crate) fn get(self, config: &Config) -> Duration {
+        let by_load =
+            config.pace_min.saturating_mul(RATE_MAX).checked_div(self.rate).unwrap_or(Duration::MAX);
+        by_load.max(self.execution.saturating_mul(EXECUTION_FACTOR)).min(config.busy_block)
+    }
+}

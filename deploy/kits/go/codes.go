@@ -1,0 +1,66 @@
+// Package cybermesh sends signed events to a CyberMesh cluster, follows its records, and verifies its receipts.
+//
+// A [Producer] numbers, bundles and signs events, and writes them to Kafka. A [Follower] reads the records of `control.*`
+// and proves each one. [VerifyReceipt] proves the outcome of one event offline. The last two trust only the genesis hash.
+//
+// Invalid input yields a [*Refusal]. The file docs/reference/wire.md specifies all formats and their limits.
+package cybermesh
+
+import (
+	"errors"
+	"fmt"
+)
+
+// Refusal says why an input is invalid.
+type Refusal struct {
+	// Code is a stable name from docs/reference/codes.md.
+	Code string
+	Note string
+}
+
+func (r *Refusal) Error() string { return r.Code + ": " + r.Note }
+
+func refuse(code, format string, arguments ...any) error {
+	return &Refusal{code, fmt.Sprintf(format, arguments...)}
+}
+
+// CodeOf returns the code of a refusal, or the empty string for any other error.
+func CodeOf(err error) string {
+	if refusal, ok := errors.AsType[*Refusal](err); ok {
+		return refusal.Code
+	}
+	return ""
+}
+
+// Outcome is the result of a decided transaction.
+type Outcome uint32
+
+// String returns the name of the outcome, such as `event.applied`.
+func (o Outcome) String() string {
+	if name, ok := outcomes[o]; ok {
+		return name
+	}
+	return fmt.Sprintf("outcome %d", uint32(o))
+}
+
+// The codes of the classes `final` and `author`. A test compares them with proto/codes.toml.
+var outcomes = map[Outcome]string{
+	1: "event.applied", 2: "event.seq_used", 3: "event.dated_ahead", 4: "event.applied_late", 5: "event.subject",
+	6: "event.type_reserved", 7: "executor_fault", 8: "event.seq_taken", 9: "agent.applied",
+	10: "producer.quarantined", 11: "policy.denied", 20: "verdict.resource", 21: "verdict.unknown",
+	22: "verdict.too_old", 23: "verdict.own", 24: "verdict.tenant", 25: "verdict.repeated", 30: "rule.request",
+	31: "rule.scope", 32: "rule.subject", 33: "rule.protected", 34: "rule.unknown", 35: "rule.full",
+	36: "rule.tenant", 37: "rule.proposal_unknown", 38: "rule.own_proposal", 40: "governance.applied",
+	41: "governance.repeated", 42: "governance.expired", 43: "governance.key_exists", 44: "governance.key_unknown",
+	45: "governance.key_unsound", 46: "governance.set_unsafe", 47: "governance.administrators_unsafe",
+	48: "governance.parameter", 49: "governance.too_often", 50: "governance.stale_revision",
+	51: "governance.role_fixed", 52: "governance.role_unknown", 53: "governance.role_cycle",
+	54: "governance.role_limit", 55: "governance.policy", 60: "redrive.applied", 61: "redrive.proof",
+	62: "redrive.repeated", 63: "redrive.attempt", 65: "redrive.rejected", 66: "redrive.full",
+	70: "evidence.applied", 71: "evidence.repeated", 72: "evidence.epoch", 80: "report.applied", 81: "report.stale",
+	90: "authn.deny.revoked", 91: "authn.deny.demand_raised", 92: "authz.deny.type", 93: "authz.deny.tenant",
+	94: "event.beyond_span", 95: "event.too_many_streams", 96: "governance.quorum_lost", 97: "redrive.root_unknown",
+	140: "agent.request", 141: "agent.repeated", 142: "agent.name_taken", 143: "agent.key", 144: "agent.unknown",
+	145: "agent.too_often", 146: "agent.clock", 150: "ticket.unknown", 151: "ticket.scope", 152: "ticket.used_up",
+	153: "ticket.expired", 154: "ticket.withdrawn",
+}

@@ -1,0 +1,234 @@
+package cybermesh
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"go.etcd.io/bbolt"
+)
+
+const sourceTopic, eventsTopic = "ai.anomalies.v1", "control.events.v1"
+
+// limited returns a context that ends a test which hangs.
+func limited(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func startBroker(t *testing.T) (*kfake.Cluster, []kgo.Opt) {
+	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(16, sourceTopic, eventsTopic),
+		kfake.SeedTopics(1, commitsPartition.Topic, epochsPartition.Topic)))
+	t.Cleanup(broker.Close)
+	return broker, []kgo.Opt{kgo.SeedBrokers(broker.ListenAddrs()...)}
+}
+
+func producerConfig(t *testing.T, kafka []kgo.Opt) ProducerConfig {
+	keys := new(Keys)
+	keys.add(algorithmEd25519, make([]byte, 32))
+	keys.add(algorithmMLDSA65, make([]byte, 32))
+	return ProducerConfig{
+		Kafka: kafka, Topic: sourceTopic, Keys: keys, Network: "net", Tenant: "acme", Journal: filepath.Join(t.TempDir(), "journal"),
+		Highest: func(context.Context, Hash, uint32) (uint64, error) { return 40, nil },
+	}
+}
+
+func finding(number int) Event {
+	return Event{Type: "Anomaly.Detected.v1", EntityKind: "host", EntityValue: fmt.Sprint(number)}
+}
+
+// readBundles returns the verified bundles up to the one with this number.
+func readBundles(t *testing.T, config ProducerConfig, lastSeq uint64) (bundles [][]Event) {
+	ctx, client := limited(t), must(kgo.NewClient(append(config.Kafka, kgo.ConsumeTopics(sourceTopic))...))
+	defer client.Close()
+	for {
+		fetches := client.PollFetches(ctx)
+		for _, record := range must(fetches.Records(), fetches.Err()) {
+			bundle := must(DecodeBundle(record.Value))
+			bundles = append(bundles, must(bundle.Events, bundle.Seal.Verify(config.Keys.Public(), AllKeys)))
+			if bundle.Events[len(bundle.Events)-1].Seq == lastSeq {
+				return bundles
+			}
+		}
+	}
+}
+
+func TestBusyProducerBundlesItsEventsWithoutAGap(t *testing.T) {
+	_, kafka := startBroker(t)
+	ctx, config := limited(t), producerConfig(t, kafka)
+	producer := must(NewProducer(ctx, config))
+	defer producer.Close()
+	var ids []Hash
+	for number := range 2000 {
+		ids = append(ids, must(producer.Send(ctx, finding(number), nil)))
+		if _, err := producer.Send(ctx, Event{Type: "invalid"}, nil); CodeOf(err) != "event.field" {
+			t.Fatalf("an invalid event got %v", err)
+		}
+	}
+	// The last events need no flush.
+	bundles := readBundles(t, config, 2040)
+	events := slices.Concat(bundles...)
+	for i, event := range events {
+		if event.ID() != ids[i] || event.Seq != uint64(41+i) {
+			t.Fatalf("event %d has another id, or the number %d", i, event.Seq)
+		}
+	}
+	if len(bundles) == len(events) {
+		t.Error("each event has a bundle of its own")
+	}
+}
+
+func TestCriticalEventOtherTypeAndSizeEndABundle(t *testing.T) {
+	var entries []queued
+	for seq := range uint64(9) {
+		entries = append(entries, queued{event: Event{Type: "A.B.v1", Seq: seq + 1}})
+	}
+	entries[2].event.SeverityID = 5
+	entries[4].event.Type = "A.C.v1"
+	entries[6].size, entries[7].size = 60<<10, 60<<10
+	var sizes []int
+	for _, bundle := range cutIntoBundles(entries) {
+		sizes = append(sizes, len(bundle))
+	}
+	if !slices.Equal(sizes, []int{2, 1, 1, 1, 2, 2}) {
+		t.Errorf("the bundles have %v events", sizes)
+	}
+}
+
+func TestBundleThatKafkaNeverGotIsSentByTheNextProducer(t *testing.T) {
+	broker, kafka := startBroker(t)
+	ctx, config := limited(t), producerConfig(t, kafka)
+	first := must(NewProducer(ctx, config))
+	must(first.Send(ctx, finding(1), []byte("1")))
+	must(0, first.Flush(ctx))
+	lost := make(chan struct{})
+	broker.ControlKey(int16(kmsg.Produce), func(kmsg.Request) (kmsg.Response, error, bool) {
+		close(lost)
+		return nil, nil, true
+	})
+	must(first.Send(ctx, finding(2), []byte("2")))
+	<-lost
+	if _, err := NewProducer(ctx, config); err == nil {
+		t.Fatal("two producers share a journal")
+	}
+	must(0, first.Close())
+
+	config.Highest = func(context.Context, Hash, uint32) (uint64, error) { return 0, errors.New("the journal is not new") }
+	second := must(NewProducer(ctx, config))
+	defer second.Close()
+	must(second.Send(ctx, finding(3), []byte("3")))
+	must(0, second.Flush(ctx))
+	var found []string
+	for _, event := range slices.Concat(readBundles(t, config, 43)...) {
+		found = append(found, fmt.Sprint(event.Seq, ":", event.EntityValue))
+	}
+	if left := must(second.journal.load()).bundles; string(second.Resumed()) != "2" || fmt.Sprint(found) != "[41:1 42:2 43:3]" || len(left) > 0 {
+		t.Errorf("resumed at %q, Kafka has %v, and the journal has %d bundles", second.Resumed(), found, len(left))
+	}
+}
+
+func TestBundleWithoutACursorKeepsTheStoredOne(t *testing.T) {
+	file := must(bbolt.Open(filepath.Join(t.TempDir(), "journal"), 0o600, nil))
+	defer file.Close()
+	journal := journal{file: file, bucket: []byte("stream")}
+	for seq, cursor := range [][]byte{[]byte("line 7"), nil} {
+		if err := journal.update([]storedBundle{{uint64(seq + 1), []byte("bundle")}}, cursor, nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if cursor := must(journal.load()).cursor; string(cursor) != "line 7" {
+		t.Errorf("the cursor is %q", cursor)
+	}
+}
+
+func TestRefusalOfKafkaEndsTheProducerAndKeepsTheBundle(t *testing.T) {
+	_, kafka := startBroker(t)
+	ctx, config := limited(t), producerConfig(t, append(kafka, kgo.UnknownTopicRetries(0)))
+	config.Topic = "missing"
+	producer := must(NewProducer(ctx, config))
+	defer producer.Close()
+	must(producer.Send(ctx, finding(1), nil))
+	if err := producer.Flush(ctx); !strings.Contains(fmt.Sprint(err), "cannot write to missing") || len(must(producer.journal.load()).bundles) != 1 {
+		t.Errorf("the flush ended with %v", err)
+	}
+}
+
+func TestFollowerYieldsProvenRecordsOnceAndReportsForgeriesAndGaps(t *testing.T) {
+	_, kafka := startBroker(t)
+	ctx, saved := limited(t), loadVectors("saved")[0]
+	writer := must(kgo.NewClient(append(kafka, kgo.RecordPartitioner(kgo.ManualPartitioner()))...))
+	defer writer.Close()
+	write := func(to Partition, value []byte) {
+		must(0, writer.ProduceSync(ctx, &kgo.Record{Topic: to.Topic, Partition: to.Number, Value: value}).FirstErr())
+	}
+	var events []savedRecord
+	write(commitsPartition, []byte("forged"))
+	for _, record := range readSaved(saved.bytes("bytes")) {
+		if record.partition == commitsPartition || record.partition == epochsPartition {
+			write(record.partition, record.value)
+		} else if record.partition.Topic == eventsTopic && (events == nil || record.partition == events[0].partition) {
+			events = append(events, record)
+		}
+	}
+	partition, last := events[0].partition, events[len(events)-1].value
+	altered, unproven := must(decodeRecord(events[0].value)), must(decodeRecord(events[0].value))
+	altered.Leaf.Key, unproven.Height = []byte("other"), 1000
+	values, expected := [][]byte{encodeProto(altered), encodeProto(unproven), last}, []string{"proof.root", "record.unproven", "gap"}
+	for _, record := range events {
+		values, expected = append(values, record.value, record.value), append(expected, "next")
+	}
+	for _, value := range values {
+		write(partition, value)
+	}
+
+	follower := must(Follow(ctx, FollowerConfig{Kafka: kafka, Genesis: saved.bytes("genesis"), Chain: saved.hash("chain"), Topics: []string{eventsTopic}}))
+	defer follower.Close()
+	for i, status := range expected {
+		if follower.verifier.forgetOutboxes(); i == 2 && follower.Behind()[partition] != uint64(len(events)) {
+			t.Errorf("the follower is behind %v", follower.Behind())
+		}
+		record := must(follower.Next(ctx))
+		if string(record.Status) != status && CodeOf(record.Refusal) != status {
+			t.Fatalf("record %d is %+v instead of %s", i, record, status)
+		}
+	}
+	if _, isBehind := follower.Behind()[partition]; isBehind {
+		t.Error("the partition is still behind")
+	}
+}
+
+// The program `cybermesh` in the folder BINARIES creates the key files.
+func TestKeyFilesOfTheProgramOpenOnlyWithTheirPassphraseAndMode(t *testing.T) {
+	if os.Getenv("BINARIES") == "" {
+		t.Skip("BINARIES is not set")
+	}
+	folder := t.TempDir()
+	must(0, os.WriteFile(filepath.Join(folder, "passphrase"), []byte("a long passphrase\n"), 0o600))
+	for name, options := range map[string]string{"open": "--open-keys --ml-dsa 87", "encrypted": "--passphrase-file passphrase"} {
+		create := exec.Command(filepath.Join(os.Getenv("BINARIES"), "cybermesh"), strings.Fields("keys create "+name+" "+options)...)
+		create.Dir = folder
+		must(create.Output())
+		path := filepath.Join(folder, name)
+		if must(OpenKeyFile(path, "a long passphrase")).Public().KID() != must(ReadPublicKeys(path+".pub")).KID() {
+			t.Errorf("the %s file has other keys than its public file", name)
+		}
+	}
+	path := filepath.Join(folder, "encrypted")
+	_, wrong := OpenKeyFile(path, "another")
+	must(0, os.Chmod(path, 0o640))
+	_, shared := OpenKeyFile(path, "a long passphrase")
+	if CodeOf(wrong) != "key_file.passphrase" || CodeOf(shared) != "key_file.mode" {
+		t.Errorf("a wrong passphrase got %v, and a shared file got %v", wrong, shared)
+	}
+}

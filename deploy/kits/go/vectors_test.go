@@ -1,0 +1,297 @@
+package cybermesh
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/hex"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/hdevalence/ed25519consensus"
+)
+
+const protoFolder = "../../../proto/"
+
+// A vector is one case of a suite. An answer has the fields of the case that the kit computes.
+type (
+	vector map[string]any
+	answer map[string]any
+)
+
+func (v vector) text(field string) string { return v[field].(string) }
+
+func (v vector) bytes(field string) []byte {
+	if v[field] == nil {
+		return nil
+	}
+	return must(hex.DecodeString(v.text(field)))
+}
+
+func (v vector) hash(field string) Hash { return Hash(v.bytes(field)) }
+
+func (v vector) number(field string) uint64 {
+	return must(strconv.ParseUint(string(v[field].(json.Number)), 10, 64))
+}
+
+func (v vector) list(field string) (list [][]byte) {
+	for _, text := range v[field].([]any) {
+		list = append(list, must(hex.DecodeString(text.(string))))
+	}
+	return list
+}
+
+func decoded[T any](data []byte) (value T) {
+	return must(value, cborDecoder.Unmarshal(data, &value))
+}
+
+// loadVectors resolves the splices and repetitions of a suite.
+func loadVectors(suite string) []vector {
+	var file struct{ Cases []vector }
+	decoder := json.NewDecoder(bytes.NewReader(must(os.ReadFile(protoFolder + "vectors/" + suite + ".json"))))
+	decoder.UseNumber()
+	must(0, decoder.Decode(&file))
+	earlier := map[string]vector{}
+	for _, v := range file.Cases {
+		for field, value := range v {
+			if part, _ := value.(map[string]any); part["base"] != nil {
+				base, at := earlier[vector(part).text("base")].text(field), 2*vector(part).number("at")
+				v[field] = base[:at] + vector(part).text("insert") + base[at+2*vector(part).number("remove"):]
+			} else if part := vector(part); part["repeat"] != nil {
+				v[field] = part.text("head") + strings.Repeat(part.text("repeat"), int(part.number("times"))) + part.text("tail")
+			}
+		}
+		earlier[v.text("name")] = v
+	}
+	return file.Cases
+}
+
+func expect(err error, fields answer) answer {
+	if err != nil {
+		return answer{"expect": CodeOf(err)}
+	}
+	all := answer{"expect": "ok"}
+	maps.Copy(all, fields)
+	return all
+}
+
+// Each function returns nil for a case that does not concern the kit.
+var suites = map[string]func(vector) answer{
+	"hash": func(v vector) answer {
+		name := strings.Split(v.text("domain"), "/")[1]
+		return answer{"tagged": tagged(name, v.bytes("input")), "pae": hex.EncodeToString(pae(name, v.bytes("input")))}
+	},
+	"signature": func(v vector) answer {
+		key, message, signature := v.bytes("key"), v.bytes("message"), v.bytes("signature")
+		switch rule := v.text("rule"); rule {
+		case "zip215":
+			return answer{"valid": ed25519consensus.Verify(key, message, signature)}
+		case "strict":
+			return answer{"valid": isValidStrict(key, message, signature)}
+		default:
+			return answer{"valid": isValidMLDSA(levels[strings.TrimPrefix(rule, "ml-dsa-")], key, message, signature)}
+		}
+	},
+	"key": func(v vector) answer {
+		if v.number("algorithm") == algorithmEd25519 {
+			return answer{"sound": isSoundEd25519(v.bytes("key"))}
+		}
+		return answer{"sound": isSoundMLDSA(v.bytes("key"))}
+	},
+	"key_list": func(v vector) answer {
+		if v.text("expect") != "ok" {
+			return nil
+		}
+		return answer{"kid": decoded[KeyList](v.bytes("bytes")).KID()}
+	},
+	"tree": func(v vector) answer {
+		var leaves []Hash
+		for _, leaf := range v.list("leaves") {
+			leaves = append(leaves, leafHash(leaf))
+		}
+		return answer{"root": rootOf(leaves)}
+	},
+	"inclusion": func(v vector) answer {
+		path, _ := hashesOf(v.list("path"))
+		return expect(verifyInclusion(v.hash("leaf"), v.number("index"), v.number("size"), path, v.hash("root")), nil)
+	},
+	"event": func(v vector) answer {
+		signed, err := DecodeSignedEvent(v.bytes("bytes"))
+		if err != nil {
+			return expect(err, nil)
+		}
+		return expect(verifySeal(signed.Seal, v), answer{"id": signed.Event.ID()})
+	},
+	"bundle": func(v vector) answer {
+		bundle, err := DecodeBundle(v.bytes("bytes"))
+		if err != nil {
+			return expect(err, nil)
+		}
+		var ids []Hash
+		for _, event := range bundle.Events {
+			ids = append(ids, event.ID())
+		}
+		return expect(verifySeal(bundle.Seal, v), answer{"ids": ids, "seal": bundle.Seal.hash()})
+	},
+	"genesis": func(v vector) answer {
+		if v.text("expect") != "ok" && v.text("expect") != "genesis.other" {
+			return nil
+		}
+		_, err := openGenesis(v.bytes("bytes"), v.hash("trusted"))
+		return expect(err, nil)
+	},
+	"record": func(v vector) answer {
+		record, err := decodeRecord(v.bytes("bytes"))
+		if err != nil {
+			return expect(err, nil)
+		}
+		// The kit finds the outbox by the record's height.
+		if d := decoded[decision](v.bytes("decision")); d.Height == record.Height {
+			return expect(record.checkIn(d.Outbox), nil)
+		}
+		return nil
+	},
+	"encoding":    encodingAnswer,
+	"certificate": certificateAnswer,
+	"receipt":     receiptAnswer,
+	"commits":     commitsAnswer,
+}
+
+func verifySeal(seal Seal, v vector) error {
+	return seal.Verify(decoded[KeyList](v.bytes("key_list")), Demand(v.number("demand")))
+}
+
+func encodingAnswer(v vector) answer {
+	var err error
+	switch v.text("type") {
+	case "receipt":
+		_, err = decodeReceipt(v.bytes("bytes"))
+	case "epoch change":
+		_, err = decodeEpochChange(v.bytes("bytes"))
+	case "commits record":
+		_, _, err = decodeCommits(v.bytes("bytes"))
+	case "decision":
+		var d decision
+		err = cmp.Or(decodeCBOR(v.bytes("bytes"), 4096, &d), checkVersion(d.Version))
+	case "decision certificate":
+		var proof certificate
+		err = cmp.Or(decodeCBOR(v.bytes("bytes"), 81_920, &proof), proof.checkShape())
+	default:
+		return nil
+	}
+	return expect(err, nil)
+}
+
+func certificateAnswer(v vector) answer {
+	set := decoded[[]validator](v.bytes("committee_set"))
+	c := committee{
+		v.hash("committee_chain"), uint8(v.number("committee_scheme")), v.number("committee_epoch"),
+		v.number("committee_root_height"), set, validatorSetHash(set),
+	}
+	switch v.text("type") {
+	case "decision certificate":
+		var proof certificate
+		if err := cmp.Or(decodeCBOR(v.bytes("bytes"), 81_920, &proof), proof.checkShape()); err != nil {
+			return expect(err, nil)
+		}
+		return expect(c.checkSignatures(&proof), nil)
+	case "epoch change":
+		change, err := decodeEpochChange(v.bytes("bytes"))
+		if err == nil {
+			_, err = c.follow(change)
+		}
+		return expect(err, nil)
+	}
+	return nil
+}
+
+func receiptAnswer(v vector) answer {
+	r, err := VerifyReceipt(v.bytes("bytes"), v.hash("chain"), v.bytes("memory"))
+	if err != nil {
+		return expect(err, nil)
+	}
+	check := "not checked"
+	if v["producer"] != nil && r.Event != nil {
+		check, err = "holds", r.Event.Seal.Verify(decoded[KeyList](v.bytes("producer")), Ed25519Only)
+		if CodeOf(err) == "authn.deny.unknown_key" {
+			check, err = "other keys", nil
+		}
+	}
+	return expect(err, answer{
+		"expect": map[bool]string{false: "verified", true: "rests on retired keys"}[r.Retired],
+		"kind":   r.Kind, "item": r.ID, "outcome": r.Outcome, "epoch": r.Epoch, "height": r.Height, "index": r.Index,
+		"time_us": r.Time.UnixMicro(), "certified_epoch": r.CertifiedEpoch, "certified_height": r.CertifiedHeight,
+		"producer_check": check, "memory_after": hex.EncodeToString(r.Memory),
+		"payload_left_out": r.Event != nil && r.Event.Event.IsPayloadLeftOut(),
+	})
+}
+
+type savedRecord struct {
+	partition Partition
+	value     []byte
+}
+
+// readSaved parses a file of records: a line `topic partition offset length`, the value, and a line feed.
+func readSaved(data []byte) (records []savedRecord) {
+	for len(data) > 0 {
+		line, rest, _ := bytes.Cut(data, []byte("\n"))
+		var record savedRecord
+		var offset, length int
+		must(fmt.Sscan(string(line), &record.partition.Topic, &record.partition.Number, &offset, &length))
+		record.value, data = rest[:length], rest[length+1:]
+		records = append(records, record)
+	}
+	return records
+}
+
+func commitsAnswer(v vector) answer {
+	checker := must(newVerifier(v.bytes("genesis"), v.hash("chain"), nil))
+	var judged []string
+	for _, record := range readSaved(v.bytes("bytes")) {
+		judge := checker.judgeCommits
+		if record.partition == epochsPartition {
+			judge = checker.judgeEpochChange
+		}
+		status, err := judge(record.value)
+		judged = append(judged, cmp.Or(CodeOf(err), string(status)))
+	}
+	return answer{"judged": judged}
+}
+
+func TestKitAgreesWithTheVectors(t *testing.T) {
+	for _, suite := range slices.Sorted(maps.Keys(suites)) {
+		t.Run(suite, func(t *testing.T) {
+			answered := 0
+			for _, v := range loadVectors(suite) {
+				found := suites[suite](v)
+				for field, value := range found {
+					// Some accepted cases leave out their results.
+					if expected, ok := v[field]; ok && fmt.Sprint(expected) != fmt.Sprint(value) {
+						t.Errorf("%s: %s is %.200v instead of %.200v", v["name"], field, value, expected)
+					}
+				}
+				answered += min(len(found), 1)
+			}
+			if t.Logf("%d cases", answered); answered == 0 {
+				t.Error("no case concerns the kit")
+			}
+		})
+	}
+}
+
+func TestOutcomesAreThoseOfTheTableOfCodes(t *testing.T) {
+	entry := regexp.MustCompile(`number = (\d+)\nname = "(.+)"\nclass = "(?:final|author)"`)
+	expected := map[Outcome]string{}
+	for _, found := range entry.FindAllStringSubmatch(string(must(os.ReadFile(protoFolder+"codes.toml"))), -1) {
+		expected[Outcome(must(strconv.Atoi(found[1])))] = found[2]
+	}
+	if !maps.Equal(expected, outcomes) {
+		t.Errorf("the outcomes must be %v", expected)
+	}
+}

@@ -1,0 +1,174 @@
+//! Divides the events of a stream into bundles, and signs them. Every producer of this program uses these rules.
+//!
+//! A bundle has consecutive numbers, at most 256 events and at most 128 KiB. A critical event closes its bundle. An event
+//! keeps its id and its nonce in every bundle, so a producer may divide the same events differently after a crash.
+
+use std::time::Duration;
+
+use cybermesh_keys::{KeySet, SignError, Signer as _};
+use cybermesh_proto::event::{BundleDraft, event_id};
+use cybermesh_proto::limits::{BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX, NONCE_BYTES, SIGNED_EVENT_OVERHEAD_MAX};
+use cybermesh_proto::message::signature_list;
+
+use crate::numbering::{Place, UnsignedEvent};
+
+/// A busy producer gathers events for at most 5 ms, which is small compared with the time to a decision.
+pub const GATHER_MAX: Duration = Duration::from_millis(5);
+/// A bundle adds a nonce and 4 bytes of framing to each event.
+const EVENT_OVERHEAD_BYTES: usize = NONCE_BYTES + 4;
+
+/// The size at which a producer closes its bundles. The first event of a bundle always fits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct BundleSize {
+    events: usize,
+    /// The bytes without the signatures.
+    bytes: usize,
+}
+
+impl BundleSize {
+    /// The largest size that every chain accepts.
+    pub const MAX: Self =
+        Self { events: BUNDLE_EVENTS_MAX, bytes: BUNDLE_BYTES_SAFE - SIGNED_EVENT_OVERHEAD_MAX };
+
+    /// Lowers the number of events and the bytes to the given values.
+    #[must_use]
+    pub fn at_most(self, events: Option<u64>, bytes: Option<u64>) -> Self {
+        let lower = |own: usize, other: Option<u64>| {
+            other.map_or(own, |other| own.min(usize::try_from(other).unwrap_or(usize::MAX)))
+        };
+        Self { events: lower(self.events, events), bytes: lower(self.bytes, bytes) }
+    }
+
+    /// Returns how many of the first events share a bundle.
+    pub fn first_bundle<'a>(self, events: impl IntoIterator<Item = &'a UnsignedEvent>) -> usize {
+        let (mut count, mut bytes) = (0_usize, 0_usize);
+        let mut previous: Option<&UnsignedEvent> = None;
+        for event in events {
+            bytes = bytes.saturating_add(event.bytes.len()).saturating_add(EVENT_OVERHEAD_BYTES);
+            let is_full = count >= self.events || bytes > self.bytes;
+            if previous.is_some_and(|previous| is_full || !may_follow(previous, event)) {
+                break;
+            }
+            count = count.saturating_add(1);
+            previous = Some(event);
+        }
+        count
+    }
+
+    /// Divides events into bundles, and returns each bundle signed and encoded, with its number of events.
+    pub fn sign(self, keys: &KeySet, events: Vec<UnsignedEvent>) -> Result<Vec<(Vec<u8>, usize)>, SignError> {
+        let mut bundles = Vec::new();
+        let mut events = events.into_iter();
+        while let count @ 1.. = self.first_bundle(events.as_slice()) {
+            bundles.push((sign_bundle(keys, events.by_ref().take(count).map(|event| event.bytes))?, count));
+        }
+        Ok(bundles)
+    }
+}
+
+fn may_follow(previous: &UnsignedEvent, event: &UnsignedEvent) -> bool {
+    previous.place == Place::Any
+        && event.place != Place::Alone
+        && previous.seq.checked_add(1) == Some(event.seq)
+}
+
+/// Returns the draft of a bundle of encoded events, whose nonces derive from the secret keys.
+pub fn draft_bundle(keys: &KeySet, events: impl IntoIterator<Item = Vec<u8>>) -> BundleDraft {
+    BundleDraft::new(events.into_iter().map(|event| {
+        let nonce = keys.nonce(event_id(&event));
+        (event, nonce)
+    }))
+}
+
+/// Signs encoded events with all keys, and returns their encoded bundle. The function checks nothing.
+pub fn sign_bundle(keys: &KeySet, events: impl IntoIterator<Item = Vec<u8>>) -> Result<Vec<u8>, SignError> {
+    let draft = draft_bundle(keys, events);
+    let signatures = keys.sign(&draft.signing_bytes())?;
+    Ok(draft.assemble(signature_list(keys.key_list().kid(), signatures)))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use cybermesh_keys::{Fast, KeyRole};
+    use cybermesh_proto::event::{Bundle, Demand, Signer};
+    use cybermesh_proto::hash::sha256;
+    use cybermesh_proto::keys::Algorithm;
+    use cybermesh_proto::message::pb::event::v1::Event;
+
+    use super::*;
+
+    pub(crate) fn keys(seed: u8) -> KeySet {
+        KeySet::from_seeds(KeyRole::Producer, Algorithm::MlDsa44, |_| [seed; 32]).unwrap()
+    }
+
+    /// Returns one event for each severity, numbered from 1.
+    pub(crate) fn events(keys: &KeySet, severities: &[u32], payload_bytes: usize) -> Vec<UnsignedEvent> {
+        let payload = vec![7; payload_bytes];
+        let event = |severity_id| Event {
+            r#type: "Scan.Detect.v1".into(),
+            schema_version: 1,
+            network: "n".into(),
+            tenant: "acme".into(),
+            entity_kind: "host".into(),
+            entity_value: "a".into(),
+            severity_id,
+            content_type: "text/plain".into(),
+            content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
+            payload: payload.clone().into(),
+            ..Event::default()
+        };
+        let kid = keys.key_list().kid();
+        let number =
+            |(severity, seq): (&u32, u64)| UnsignedEvent::new(event(*severity), kid, 0, seq).unwrap();
+        severities.iter().zip(1..).map(number).collect()
+    }
+
+    /// Signs the events, checks each bundle as a node does, and returns the sizes of the bundles.
+    pub(crate) fn sizes(size: BundleSize, keys: &KeySet, events: Vec<UnsignedEvent>) -> Vec<usize> {
+        let mut ids = events.iter().map(|event| event.id).collect::<Vec<_>>().into_iter();
+        let mut sizes = Vec::new();
+        for (bytes, count) in size.sign(keys, events).unwrap() {
+            assert!(bytes.len() <= BUNDLE_BYTES_SAFE);
+            let bundle = Bundle::decode(bytes).unwrap();
+            assert!(bundle.events().iter().map(|event| event.id()).eq(ids.by_ref().take(count)));
+            bundle.verify(Signer { key_list: keys.key_list(), demand: Demand::AllKeys }, &Fast).unwrap();
+            sizes.push(count);
+        }
+        sizes
+    }
+
+    #[test]
+    fn bundle_closes_at_its_count_and_at_its_bytes() {
+        let keys = keys(1);
+        assert_eq!(sizes(BundleSize::MAX, &keys, events(&keys, &[1; 300], 0)), [256, 44]);
+        assert_eq!(sizes(BundleSize::MAX, &keys, events(&keys, &[1; 7], 30_000)), [3, 3, 1]);
+        assert_eq!(sizes(BundleSize::MAX.at_most(Some(2), None), &keys, events(&keys, &[1; 3], 0)), [2, 1]);
+        assert_eq!(
+            sizes(BundleSize::MAX.at_most(Some(0), Some(1)), &keys, events(&keys, &[1; 2], 0)),
+            [1, 1]
+        );
+    }
+
+    #[test]
+    fn critical_event_and_gap_in_the_numbers_close_a_bundle() {
+        let keys = keys(1);
+        assert_eq!(sizes(BundleSize::MAX, &keys, events(&keys, &[1, 4, 5, 6, 99, 1], 0)), [3, 1, 2]);
+        let mut with_gap = events(&keys, &[1; 5], 0);
+        with_gap.remove(3);
+        assert_eq!(sizes(BundleSize::MAX, &keys, with_gap), [3, 1]);
+    }
+
+    #[test]
+    fn nonce_depends_on_the_secret_and_the_event_but_not_on_the_bundle() {
+        let (own, other) = (keys(1), keys(2));
+        let (small, large) = (events(&own, &[1, 1], 0), events(&own, &[1, 1], 1));
+        let last_nonce = |keys: &KeySet, events: &[UnsignedEvent]| {
+            let bytes =
+                draft_bundle(keys, events.iter().map(|event| event.bytes.clone())).assemble(Vec::new());
+            *bytes.last_chunk::<NONCE_BYTES>().unwrap()
+        };
+        assert_eq!(last_nonce(&own, &small), last_nonce(&own, &small[1..]));
+        assert_ne!(last_nonce(&own, &small), last_nonce(&other, &small));
+        assert_ne!(last_nonce(&own, &small), last_nonce(&own, &large), "two events with one number");
+    }
+}

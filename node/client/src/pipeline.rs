@@ -1,0 +1,151 @@
+//! Keeps several batches of one stream in flight, so that an event need not wait for the decision of earlier events.
+//!
+//! An idle pipeline sends at once. A busy one lets its caller gather events until 5 ms after the previous batch. All
+//! batches together have at most [`BATCH_EVENTS_MAX`] events, so a crash leaves no larger gap than one batch would.
+
+use std::ops::Range;
+use std::path::Path;
+
+use cybermesh_service::Failure;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::bundling::GATHER_MAX;
+use crate::numbering::{BATCH_EVENTS_MAX, UnsignedEvent};
+use crate::submitter::{Fate, StreamState, Submitter};
+
+/// At most 8 batches are in flight, because each costs the node a call and several proofs.
+const BATCHES_MAX: usize = 8;
+/// Later batches may run 32,768 numbers ahead of a waiting one. A stream has marks for its newest 65,536 numbers, and
+/// without its mark an applied event would count as displaced, and be sent again.
+const LEAD_MAX: u64 = 32_768;
+
+/// The batches in flight, each of which ends with a `T`. Dropping the pipeline stops them.
+pub struct Pipeline<T> {
+    submitter: Submitter,
+    /// Each task returns its copy of the submitter and its sequence numbers.
+    batches: JoinSet<(Submitter, Range<u64>, Result<T, Failure>)>,
+    /// The sequence numbers of the batches in flight.
+    numbers: Vec<Range<u64>>,
+    /// The number after the newest batch.
+    next_seq: u64,
+    last_sent: Instant,
+}
+
+impl<T: Send + 'static> Pipeline<T> {
+    /// Creates an idle pipeline.
+    pub fn new(submitter: Submitter) -> Self {
+        Self {
+            submitter,
+            batches: JoinSet::new(),
+            numbers: Vec::new(),
+            next_seq: 0,
+            last_sent: Instant::now(),
+        }
+    }
+
+    /// Works like [`Submitter::state`].
+    pub async fn state(&mut self) -> StreamState {
+        self.submitter.state().await
+    }
+
+    /// Returns the number of events that the next batch may have.
+    pub fn room(&self) -> usize {
+        let is_far_behind = |seqs: &Range<u64>| self.next_seq.saturating_sub(seqs.start) >= LEAD_MAX;
+        if self.batches.len() >= BATCHES_MAX || self.numbers.iter().any(is_far_behind) {
+            return 0;
+        }
+        BATCH_EVENTS_MAX.saturating_sub(self.numbers.iter().map(|seqs| seqs.clone().count()).sum())
+    }
+
+    /// Returns the time until which the next batch gathers events, or `None` if the batch leaves at once.
+    pub fn gathers_until(&self) -> Option<Instant> {
+        let until = self.last_sent + GATHER_MAX;
+        (!self.batches.is_empty() && Instant::now() < until).then_some(until)
+    }
+
+    /// Settles at most [`Self::room`] events in the background. `finish` gets them back with their fates.
+    pub fn send(
+        &mut self,
+        events: Vec<UnsignedEvent>,
+        finish: impl FnOnce(Vec<UnsignedEvent>, Vec<Fate>) -> T + Send + 'static,
+    ) {
+        let mut submitter = self.submitter.clone();
+        let first = events.first().map_or(self.next_seq, |event| event.seq);
+        let seqs = first..first.saturating_add(events.len() as u64);
+        self.next_seq = seqs.end;
+        self.numbers.push(seqs.clone());
+        self.last_sent = Instant::now();
+        self.batches.spawn(async move {
+            let fates = submitter.settle(&events).await;
+            (submitter, seqs, fates.map(|fates| finish(events, fates)))
+        });
+    }
+
+    /// Waits for the end of a batch, and frees its room. Returns `None` if the pipeline is idle. The caller may cancel
+    /// the wait.
+    pub async fn finished(&mut self) -> Option<Result<T, Failure>> {
+        let (submitter, seqs, result) = match self.batches.join_next().await? {
+            Ok(ended) => ended,
+            Err(error) => return Some(Err(Failure::file(Path::new("the task of a batch"), &error.into()))),
+        };
+        if let Some(index) = self.numbers.iter().position(|other| *other == seqs) {
+            self.numbers.swap_remove(index);
+        }
+        // The copy may have left a node that answers reads but decides nothing.
+        if submitter.height >= self.submitter.height {
+            self.submitter = submitter;
+        }
+        Some(result)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use cybermesh_proto::{ChainId, Digest};
+
+    use super::*;
+    use crate::bundling::tests::{events, keys};
+    use crate::{Cluster, KeySigner};
+
+    /// Returns a pipeline without nodes, in which only an empty batch ends.
+    fn pipeline() -> Pipeline<()> {
+        let cluster = Cluster {
+            chain: ChainId(Digest::ZERO),
+            folder: Default::default(),
+            nodes: Vec::new(),
+            brokers: Vec::new(),
+            channels: Default::default(),
+        };
+        Pipeline::new(Submitter::new(Arc::new(KeySigner { keys: keys(1), cluster }), "test", 0))
+    }
+
+    #[tokio::test]
+    async fn batches_in_flight_share_the_room_of_one_and_an_ended_batch_frees_its_place() {
+        let mut pipeline = pipeline();
+        assert_eq!((pipeline.room(), pipeline.gathers_until()), (256, None));
+        assert!(pipeline.finished().await.is_none());
+        for _ in 1..BATCHES_MAX {
+            pipeline.send(events(&keys(1), &[1; 2], 0), |_, _| ());
+        }
+        assert_eq!(pipeline.room(), 242);
+        pipeline.send(Vec::new(), |_, _| ());
+        assert_eq!(pipeline.room(), 0);
+        assert!(matches!(pipeline.finished().await, Some(Ok(()))));
+        assert_eq!(pipeline.room(), 242);
+    }
+
+    #[tokio::test]
+    async fn waiting_batch_stops_later_ones_before_they_outrun_its_marks() {
+        let mut pipeline = pipeline();
+        let mut send = |seq| {
+            let mut events = events(&keys(1), &[1], 0);
+            events[0].seq = seq;
+            pipeline.send(events, |_, _| ());
+            pipeline.room()
+        };
+        assert_eq!([1, LEAD_MAX - 1, LEAD_MAX].map(&mut send), [255, 254, 0]);
+    }
+}

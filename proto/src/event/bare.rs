@@ -1,0 +1,130 @@
+//! An event without a signature, as the record of an applied event carries it.
+//!
+//! Decoding checks the size, the encoding, every field, and the payload's hash, in this order. That hash is the only pass
+//! over the payload: the id covers the hash instead of the payload.
+
+use prost::Message as _;
+
+use super::encoding::{EVENT, PAYLOAD_FIELD, split_around};
+use super::fields::check_fields;
+use crate::domain::Domain;
+use crate::event_type::is_exempt;
+use crate::hash::{sha256, tagged_parts};
+use crate::limits::EVENT_BYTES_MAX;
+use crate::message::pb::control::v1::Migration;
+use crate::message::pb::event::v1 as pb;
+use crate::refusal::ensure;
+use crate::wire::Bytes;
+use crate::{Code, Digest, ItemId, Kid, Refusal};
+
+/// A decoded event with valid fields. It proves nothing about its producer.
+#[derive(Clone, PartialEq, Debug)]
+pub struct BareEvent {
+    event: pb::Event,
+    id: ItemId,
+    pub(super) bytes: Bytes,
+    migrated: Option<Box<Migrated>>,
+}
+
+/// The mark of an event whose schema version, labels and payload an operator has replaced.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Migrated {
+    /// The service key that signed the new content.
+    pub operator: Kid,
+    /// The schema version that the producer signed.
+    pub from_version: u32,
+}
+
+/// Whether an event must have its payload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Payload {
+    Required,
+    MayBeLeftOut,
+}
+
+impl BareEvent {
+    /// Decodes an event and checks its fields and its payload's hash. The event shares the buffer.
+    pub fn decode(bytes: impl Into<Bytes>) -> Result<Self, Refusal> {
+        Self::decode_with(bytes.into(), Payload::Required)
+    }
+
+    pub(super) fn decode_with(bytes: Bytes, payload: Payload) -> Result<Self, Refusal> {
+        EVENT.check(&bytes, EVENT_BYTES_MAX)?;
+        let event: pb::Event = EVENT.decode(&bytes)?;
+        check_fields(&event)?;
+        let is_left_out = payload == Payload::MayBeLeftOut && event.payload.is_empty();
+        let is_valid = is_left_out || event.content_sha256 == sha256(&[&event.payload]).as_bytes();
+        ensure(is_valid, Code::EventContentHash, || "the payload does not match content_sha256".into())?;
+        Ok(Self { event, id: event_id(&bytes), bytes, migrated: None })
+    }
+
+    /// Replaces the content that [`Self::event`] returns. The id and the bytes stay those of the producer.
+    pub fn migrate(mut self, operator: Kid, migration: &Migration) -> Result<Self, Refusal> {
+        let rule = |holds: bool, note: &'static str| ensure(holds, Code::RedriveMigration, || note.into());
+        let event = &mut self.event;
+        let is_finding = !is_exempt(&event.r#type) && !event.r#type.starts_with("Evidence.");
+        rule(is_finding, "only a finding can be migrated")?;
+        rule(event.encryption.is_none(), "the payload is encrypted")?;
+        rule(event.custody.is_empty(), "custodians have signed the payload")?;
+        rule(migration.schema_version > event.schema_version, "the schema version does not rise")?;
+        self.migrated = Some(Box::new(Migrated { operator, from_version: event.schema_version }));
+        event.schema_version = migration.schema_version;
+        event.labels = migration.labels.to_vec();
+        event.payload = migration.payload.clone().into();
+        event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
+        rule(event.encoded_len() <= EVENT_BYTES_MAX, "the migrated event exceeds 64 KiB")?;
+        check_fields(event).map_err(|refusal| {
+            Refusal::new(Code::RedriveMigration, format!("the migrated event has invalid {}", refusal.note))
+        })?;
+        Ok(self)
+    }
+
+    /// Returns the mark of a migrated event. A program that shows the event must show the mark too.
+    #[must_use]
+    pub fn migrated(&self) -> Option<&Migrated> {
+        self.migrated.as_deref()
+    }
+
+    /// Returns whether the event had a payload that its receipt leaves out.
+    #[must_use]
+    pub fn is_payload_left_out(&self) -> bool {
+        self.event.payload.is_empty() && self.event.content_sha256 != sha256(&[]).as_bytes()
+    }
+
+    /// Returns the size of the event that takes effect, which the chain's limit `event_bytes` bounds.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        if self.migrated.is_some() { self.event.encoded_len() } else { self.bytes.len() }
+    }
+
+    /// Returns the fields of the event.
+    #[must_use]
+    pub fn event(&self) -> &pb::Event {
+        &self.event
+    }
+
+    /// Returns the bytes of the event, as received.
+    #[must_use]
+    pub fn event_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the event id, which is the same in every bundle that contains the event.
+    #[must_use]
+    pub const fn id(&self) -> ItemId {
+        self.id
+    }
+
+    /// Returns the key id of the claimed producer.
+    #[must_use]
+    pub fn producer(&self) -> Kid {
+        Kid(Digest::from_slice(&self.event.producer).unwrap_or(Digest::ZERO))
+    }
+}
+
+/// Returns the id of an encoded event: the hash of its bytes without the field `payload`.
+#[must_use]
+pub fn event_id(event_bytes: &[u8]) -> ItemId {
+    let [before, _, after] = split_around(event_bytes, PAYLOAD_FIELD);
+    ItemId(tagged_parts(Domain::EVENT_ID, before, after))
+}

@@ -1,0 +1,257 @@
+//! Checks the canonical form of events and their wrappers in one walk over the field headers.
+//!
+//! The rules equal those of `decode_strict`, which encodes a message again. Events are too
+//! many for that. A test compares both ways on mutated messages.
+
+use std::ops::Range;
+
+use prost::Message;
+
+use crate::refusal::ensure;
+use crate::wire::Bytes;
+use crate::{Code, Refusal};
+
+use Kind::{Blob, Blobs, Enum, Nested, NestedList, U32, U64};
+
+/// The type of a field.
+#[derive(Clone, Copy)]
+enum Kind {
+    U32,
+    U64,
+    Enum,
+    /// Bytes or a string.
+    Blob,
+    Blobs,
+    Nested(&'static [Kind]),
+    NestedList(&'static [Kind]),
+}
+
+/// A message's name, and the types of its fields 1, 2, … as `event.proto` declares them.
+pub(super) struct Schema(&'static str, &'static [Kind]);
+
+const SIGNATURES: Kind = NestedList(&[Blob, Enum, Blob]);
+const TRACE: Kind = Nested(&[Blob; 5]);
+const ENCRYPTION: Kind = Nested(&[U32, Blob, Blob, Blob]);
+const CUSTODY: Kind = NestedList(&[Blob, U64, Blob, SIGNATURES]);
+const LABELS: Kind = NestedList(&[Blob, Blob]);
+
+pub(super) const BUNDLE: Schema = Schema("a bundle", &[Blobs, SIGNATURES, Blob]);
+pub(super) const SIGNED_EVENT: Schema = Schema("a signed event", &[Blob, SIGNATURES, Blob, U32, U32, Blob]);
+#[rustfmt::skip]
+pub(super) const EVENT: Schema = Schema("an event", &[
+    Blob, U32, Blob, Blob, Blob, U32, U64, U64, Blob, Blob,
+    Blob, U32, U32, TRACE, U32, Blob, U32, Enum, Blob, Blob,
+    Blob, ENCRYPTION, CUSTODY, LABELS, Blob,
+]);
+
+/// The number of the field `events` of a bundle.
+pub(super) const EVENTS_FIELD: u64 = 1;
+/// The number of the field `signatures`, in a bundle and in a signed event.
+pub(super) const SIGNATURES_FIELD: u64 = 2;
+/// The number of the field `payload` of an event.
+pub(super) const PAYLOAD_FIELD: u64 = 20;
+
+impl Schema {
+    /// Checks the size and the canonical form, without an allocation.
+    pub(super) fn check(&self, bytes: &[u8], bytes_max: usize) -> Result<(), Refusal> {
+        ensure(bytes.len() <= bytes_max, Code::EventTooLarge, || {
+            format!("the input has {} bytes, but {} may have at most {bytes_max}", bytes.len(), self.0).into()
+        })?;
+        if is_canonical(bytes, self.1) { Ok(()) } else { Err(self.malformed()) }
+    }
+
+    /// Decodes bytes that [`Self::check`] has accepted. The long fields share the buffer.
+    pub(super) fn decode<M: Message + Default>(&self, bytes: &Bytes) -> Result<M, Refusal> {
+        M::decode(bytes.clone()).map_err(|_| self.malformed())
+    }
+
+    fn malformed(&self) -> Refusal {
+        Refusal::new(Code::EventMalformed, format!("the input is not the canonical encoding of {}", self.0))
+    }
+}
+
+/// Returns how often a field occurs.
+pub(super) fn count(bytes: &[u8], number: u64) -> usize {
+    fields(bytes).filter(|field| field.number == number).count()
+}
+
+/// Yields the content of each occurrence of a field of bytes.
+pub(super) fn values(bytes: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
+    fields(bytes).filter_map(move |field| match field.value {
+        Value::Bytes(value) if field.number == number => Some(value),
+        Value::Bytes(_) | Value::Number(_) => None,
+    })
+}
+
+/// Returns the bytes before, of and after the occurrences of a field, with their headers.
+pub(super) fn split_around(bytes: &[u8], number: u64) -> [&[u8]; 3] {
+    let spans = fields(bytes).filter(|field| field.number == number).map(|field| field.span);
+    let span = spans.reduce(|first, last| first.start..last.end).unwrap_or(0..0);
+    [bytes.get(..span.start), bytes.get(span.clone()), bytes.get(span.end..)].map(Option::unwrap_or_default)
+}
+
+enum Value<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+struct Field<'a> {
+    number: u64,
+    value: Value<'a>,
+    span: Range<usize>,
+}
+
+/// Yields the fields up to the end, or up to the first that is cut off, overlong or of another wire type.
+fn fields(bytes: &[u8]) -> impl Iterator<Item = Field<'_>> {
+    let mut rest = bytes;
+    std::iter::from_fn(move || {
+        let start = bytes.len().saturating_sub(rest.len());
+        let key = take_varint(&mut rest)?;
+        let value = match key & 7 {
+            0 => Value::Number(take_varint(&mut rest)?),
+            2 => {
+                let length = usize::try_from(take_varint(&mut rest)?).ok()?;
+                Value::Bytes(rest.split_off(..length)?)
+            }
+            _ => return None,
+        };
+        Some(Field { number: key >> 3, value, span: start..bytes.len().saturating_sub(rest.len()) })
+    })
+}
+
+/// Reads a varint in its shortest form.
+fn take_varint(rest: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..64).step_by(7) {
+        let byte = *rest.split_off_first()?;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            let is_shortest = shift == 0 || byte != 0;
+            let fits = shift < 63 || byte == 1;
+            return (is_shortest && fits).then_some(number);
+        }
+    }
+    None
+}
+
+fn is_canonical(bytes: &[u8], kinds: &[Kind]) -> bool {
+    let (mut previous, mut end) = (0, 0);
+    for Field { number, value, span } in fields(bytes) {
+        let index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
+        let Some(kind) = index.and_then(|index| kinds.get(index)) else { return false };
+        let is_in_order = number > previous || number == previous && matches!(kind, Blobs | NestedList(_));
+        let is_valid = match (kind, value) {
+            (U32, Value::Number(number)) => (1..=u32::MAX.into()).contains(&number),
+            (U64, Value::Number(number)) => number != 0,
+            (Enum, Value::Number(number)) => number != 0 && i32::try_from(number.cast_signed()).is_ok(),
+            (Blob, Value::Bytes(bytes)) => !bytes.is_empty(),
+            (Blobs, Value::Bytes(_)) => true,
+            (Nested(kinds) | NestedList(kinds), Value::Bytes(bytes)) => is_canonical(bytes, kinds),
+            _ => false,
+        };
+        if !(is_in_order && is_valid) {
+            return false;
+        }
+        (previous, end) = (number, span.end);
+    }
+    end == bytes.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::message::pb::event::v1 as pb;
+
+    /// An event with every field. The literal has no `..`, so a new field does not compile without a place here.
+    fn full_event() -> pb::Event {
+        let text = || "a".to_owned();
+        let signatures = vec![pb::Signature { kid: vec![1], alg: -2, sig: vec![3].into() }; 2];
+        pb::Event {
+            r#type: text(),
+            schema_version: u32::MAX,
+            network: text(),
+            tenant: text(),
+            producer: vec![1],
+            stream: u32::MAX,
+            seq: u64::MAX,
+            created_at_ms: 1 << 40,
+            entity_kind: text(),
+            entity_value: text(),
+            resource: text(),
+            severity_id: u32::MAX,
+            confidence_bp: u32::MAX,
+            trace: Some(pb::Trace {
+                correlation_id: text(),
+                user: text(),
+                tenant_user: text(),
+                device: text(),
+                traceparent: text(),
+            }),
+            layer: u32::MAX,
+            device_id: text(),
+            clearance: u32::MAX,
+            tlp: i32::MAX,
+            content_type: text(),
+            payload: vec![7; 3].into(),
+            content_sha256: vec![1],
+            encryption: Some(pb::Encryption {
+                scheme: u32::MAX,
+                recipient: vec![1],
+                wrapped_key: vec![1],
+                nonce: vec![1],
+            }),
+            custody: vec![pb::CustodyHop { kid: vec![1], at_ms: u64::MAX, note: text(), signatures }; 2],
+            labels: vec![pb::Label::default(), pb::Label { name: text(), value: text() }],
+            title: text(),
+        }
+    }
+
+    fn agrees_with_encoding_again<M: Message + Default>(schema: &Schema, bytes: &[u8]) -> bool {
+        let expected = M::decode(bytes).is_ok_and(|message| message.encode_to_vec() == bytes);
+        let is_accepted = schema.check(bytes, usize::MAX).is_ok()
+            && schema.decode::<M>(&Bytes::copy_from_slice(bytes)).is_ok();
+        is_accepted == expected
+    }
+
+    /// Replaces each byte by each value, and cuts the message at each byte.
+    fn check_every_change<M: Message + Default>(schema: &Schema, message: &M) {
+        let bytes = message.encode_to_vec();
+        schema.check(&bytes, usize::MAX).unwrap();
+        for at in 0..bytes.len() {
+            assert!(agrees_with_encoding_again::<M>(schema, &bytes[..at]), "cut at {at}");
+            for value in 0..=u8::MAX {
+                let mut changed = bytes.clone();
+                changed[at] = value;
+                assert!(agrees_with_encoding_again::<M>(schema, &changed), "byte {at} is {value}");
+            }
+        }
+    }
+
+    #[test]
+    fn each_changed_byte_gets_the_verdict_of_encoding_again() {
+        let event = full_event();
+        let signatures = event.custody[0].signatures.clone();
+        check_every_change(&EVENT, &event);
+        let events = vec![vec![1].into(), Bytes::new()];
+        check_every_change(&BUNDLE, &pb::Bundle { events, signatures: signatures.clone(), nonces: vec![1] });
+        let (event, nonce, path) = (vec![1].into(), vec![1], vec![1]);
+        let signed = pb::SignedEvent { event, signatures, nonce, index: u32::MAX, others: u32::MAX, path };
+        check_every_change(&SIGNED_EVENT, &signed);
+    }
+
+    proptest! {
+        #[test]
+        fn spliced_bytes_get_the_verdict_of_encoding_again(
+            at in any::<prop::sample::Index>(),
+            removed in 0..4_usize,
+            added in prop::collection::vec(prop::sample::select(vec![0_u8, 1, 0x10, 0x12, 0x30, 0x80, 0xff]), 0..4),
+        ) {
+            let mut bytes = full_event().encode_to_vec();
+            let at = at.index(bytes.len());
+            bytes.splice(at..bytes.len().min(at + removed), added);
+            prop_assert!(agrees_with_encoding_again::<pb::Event>(&EVENT, &bytes));
+        }
+    }
+}

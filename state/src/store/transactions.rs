@@ -1,0 +1,173 @@
+//! The decided transactions with their bytes, and the inclusion proofs that receipts need.
+//!
+//! The store keeps no proof per transaction. A proof rebuilds the block's tree from the outcomes and from the batches in the
+//! payload store. The rebuilt root must equal the root in the decision, which detects a modified batch or outcome.
+//!
+//! The leaf of an event contains a copy of its bundle's signatures. Only [`Transaction::leaf`] makes that copy.
+
+use std::borrow::Cow;
+
+use cybermesh_proto::consensus::{Batch, BatchRef, Decision, Item, ItemKind};
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::merkle::{BlockTree, Path};
+use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::wire::{List, decode_canonical};
+use cybermesh_proto::{Count, Digest, Height};
+
+use super::items::ItemEntry;
+use super::{ITEMS, StateReader, keys};
+use crate::error::{StateError, ensure_equal};
+use crate::expiry::Floor;
+
+/// One event of a bundle or another item, with its outcome.
+#[derive(Clone, Debug)]
+pub struct Transaction {
+    /// The index in the block.
+    pub index: u32,
+    /// The batch and the outcome.
+    pub entry: ItemEntry,
+    /// The field is private, because the other events of a bundle can have other readers.
+    item: Item,
+    nth: usize,
+}
+
+impl Transaction {
+    /// Returns transaction `nth` of an item, or `None` if the item has fewer.
+    #[must_use]
+    pub fn new(index: u32, entry: ItemEntry, item: Item, nth: usize) -> Option<Self> {
+        (nth < item.transaction_count()).then_some(Self { index, entry, item, nth })
+    }
+
+    /// Returns the transaction of another entry if the same bundle contains it, which saves decoding the bundle again.
+    #[must_use]
+    pub fn neighbour(&self, index: u32, entry: ItemEntry) -> Option<Self> {
+        if entry.batch != self.entry.batch {
+            return None;
+        }
+        let nth =
+            (self.nth + entry.index_in_batch as usize).checked_sub(self.entry.index_in_batch as usize)?;
+        Self::new(index, entry, self.item.clone(), nth)
+    }
+
+    /// Returns the kind of the transaction's item.
+    #[must_use]
+    pub const fn kind(&self) -> ItemKind {
+        self.item.kind()
+    }
+
+    fn in_bundle(&self) -> Option<&SignedEvent> {
+        self.item.bundle()?.events().get(self.nth)
+    }
+
+    /// Returns the event. For a redrive, the result is the retried event with its migration.
+    #[must_use]
+    pub fn event(&self) -> Option<Cow<'_, SignedEvent>> {
+        self.in_bundle().map(Cow::Borrowed).or_else(|| self.item.event().map(Cow::Owned))
+    }
+
+    /// Returns the transaction as a receipt contains it.
+    #[must_use]
+    #[allow(clippy::expect_used, reason = "the item has this transaction, and a signed event fits an item")]
+    pub fn leaf(&self) -> TxLeaf {
+        let item = self.item.transaction(self.nth).expect("a transaction of a decoded item");
+        let ItemEntry { batch, outcome, .. } = self.entry;
+        TxLeaf { index: Count::new(self.index.into()), author: batch.author, outcome, item }
+    }
+
+    fn hash(&self) -> Digest {
+        let Some(event) = self.in_bundle() else { return self.leaf().hash() };
+        let ItemEntry { batch, outcome, .. } = self.entry;
+        TxLeaf::hash_of_event(Count::new(self.index.into()), batch.author, outcome, event)
+    }
+
+    /// Returns the tree of a block's transactions.
+    #[must_use]
+    pub fn tree(transactions: &[Self]) -> BlockTree {
+        BlockTree::of_hashes(&transactions.iter().map(Self::hash).collect::<Vec<_>>())
+    }
+
+    /// Returns the size of all items that contain these transactions.
+    pub(super) fn item_bytes(transactions: &[Self]) -> usize {
+        transactions.iter().filter(|first| first.nth == 0).map(|first| first.item.bytes().len()).sum()
+    }
+}
+
+/// A transaction and its outcome, with an inclusion proof against a decision.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TxProof {
+    /// The transaction and its outcome.
+    pub leaf: TxLeaf,
+    /// The path to the decision's transaction root.
+    pub path: Path,
+    /// The decision of the transaction's block.
+    pub decision: Decision,
+}
+
+impl StateReader {
+    /// Returns the transactions of a block in order. `load` returns the bytes of a batch.
+    pub fn transactions(
+        &self,
+        height: Height,
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
+    ) -> Result<Vec<Transaction>, StateError> {
+        let key = keys::at(height);
+        let entries = self.items(height)?;
+        let mut transactions = Vec::with_capacity(entries.len());
+        for of_batch in entries.chunk_by(|entry, next| entry.batch == next.batch) {
+            let batch =
+                self.retained(Floor::Journal, height, || load_batch(&key, &of_batch[0].batch, &load))?;
+            let mut places = Vec::with_capacity(of_batch.len());
+            for item in batch.items.iter() {
+                places.extend((0..item.transaction_count()).map(|nth| (item, nth)));
+            }
+            for &entry in of_batch {
+                let place = places.get(entry.index_in_batch as usize);
+                let &(item, nth) = place.ok_or_else(|| ITEMS.damaged(&key, "no such item in its batch"))?;
+                let index = transactions.len() as u32;
+                transactions.push(Transaction { index, entry, item: item.clone(), nth });
+            }
+        }
+        Ok(transactions)
+    }
+
+    /// Returns the leaves of all transactions of a block. Only tests can afford a copy of the signatures for each event.
+    #[cfg(feature = "fixtures")]
+    pub fn tx_leaves(
+        &self,
+        height: Height,
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
+    ) -> Result<Vec<TxLeaf>, StateError> {
+        Ok(self.transactions(height, load)?.iter().map(Transaction::leaf).collect())
+    }
+
+    /// Returns a transaction with its inclusion proof, or `None` if the block has no such transaction.
+    pub fn tx_proof(
+        &self,
+        height: Height,
+        index: u32,
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
+    ) -> Result<Option<TxProof>, StateError> {
+        let Some(decision) = self.decision(height)? else {
+            return Ok(None);
+        };
+        let transactions = self.transactions(height, load)?;
+        let tree = Transaction::tree(&transactions);
+        ensure_equal("root of the block's transactions", &decision.tx.root, &tree.root())?;
+        let path = tree.path(index as usize).and_then(List::new);
+        let leaf = transactions.get(index as usize).map(Transaction::leaf);
+        Ok(leaf.zip(path).map(|(leaf, path)| TxProof { leaf, path, decision }))
+    }
+}
+
+fn load_batch(
+    key: &[u8],
+    reference: &BatchRef,
+    load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
+) -> Result<Batch, StateError> {
+    let bytes = load(reference)?;
+    let bytes = bytes.ok_or_else(|| ITEMS.damaged(key, "a batch of the block is missing"))?;
+    let batch: Batch =
+        decode_canonical(&bytes).map_err(|_| ITEMS.damaged(key, "a batch of the block cannot be decoded"))?;
+    ensure_equal("batch ID", &reference.id, &batch.header.id())?;
+    Ok(batch)
+}

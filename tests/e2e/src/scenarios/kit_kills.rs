@@ -1,0 +1,155 @@
+//! Kills a detector repeatedly that sends its input through a kit. After each kill, the detector gets the whole input again.
+//!
+//! **Checks**: each line has exactly one event, no stream has a gap, and every event is applied. The Go kit also proves the
+//! record of each event.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::ops::Range;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use super::gateway_kills::{Report, Written, await_random_moment};
+use crate::cluster::TIMEOUT;
+use crate::control::ControlObserver;
+use crate::error::ensure;
+use crate::load::Sent;
+use crate::producers::{KafkaProducers, is_applied};
+use crate::programs::go_example;
+use crate::{Plan, TestCluster, TestError, broker};
+
+/// The language of the detector.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kit {
+    /// The program `detector.py` of this crate.
+    Python,
+    /// The example `detector` of the Go kit.
+    Go,
+}
+
+/// Spreads `kills` kills over `events` lines.
+pub async fn run(plan: &Plan, kit: Kit, kills: u64, events: u64) -> Result<Report, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster, kit, kills, events).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster, kit: Kit, kills: u64, events: u64) -> Result<Report, TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let mut command = kit.detector(cluster, &connection.bootstrap)?;
+    // This call waits until the nodes have created their topics.
+    let (_, mut control) = KafkaProducers::start(cluster).await?;
+    let started = Instant::now();
+    let share = events / (kills + 1);
+    for kill in 0..kills {
+        let (middle, end) = (kill * share + share / 2, (kill + 1) * share);
+        let mut detector = command.spawn()?;
+        feed(&mut detector, 0..middle).await?;
+        await_events(cluster, &mut control, &mut detector, middle).await?;
+        feed(&mut detector, middle..end).await?;
+        await_random_moment(cluster, kit.kill_delay_max()).await;
+        detector.kill().await?;
+    }
+    let mut detector = command.spawn()?;
+    feed(&mut detector, 0..events).await?;
+    await_events(cluster, &mut control, &mut detector, events).await?;
+    // The call closes the input first.
+    let exit = timeout(TIMEOUT, detector.wait()).await.map_err(std::io::Error::other)??;
+    ensure(exit.success(), || format!("the detector ended with {exit}: see detector.log"))?;
+    let seconds = started.elapsed().as_secs();
+
+    let written = Written::check(&connection, events)?;
+    let written = written.ok_or_else(|| TestError::Violation("a line has no event".into()))?;
+    ensure(written.bundles < control.events.len(), || {
+        "the detector made no bundle of several events".into()
+    })?;
+    ensure(control.events.values().all(|code| is_applied(*code)), || "an event was not applied".into())?;
+    ensure(control.dead_letters.is_empty(), || "a bundle became a dead letter".into())?;
+    if kit == Kit::Go {
+        check_follower(cluster, &control, &connection.bootstrap).await?;
+    }
+    cluster.check_invariants(&Sent::new()).await?;
+    Ok(Report { events: control.events.len(), written, kills, seconds })
+}
+
+impl Kit {
+    /// Returns the longest delay between new lines and the kill, which is about the time that the kit needs for them.
+    const fn kill_delay_max(self) -> Duration {
+        match self {
+            Self::Python => Duration::from_millis(50),
+            Self::Go => Duration::from_millis(10),
+        }
+    }
+
+    /// Returns the command of a detector that reads its standard input.
+    fn detector(self, cluster: &TestCluster, broker: &str) -> Result<Command, TestError> {
+        let (folder, key) = (&cluster.local.folder, cluster.local.producers.first());
+        let mut command = match self {
+            Self::Python => Command::new(std::env::var_os("KAFKA_PYTHON").ok_or_else(broker::missing)?),
+            Self::Go => Command::new(go_example(folder, "detector")?),
+        };
+        match self {
+            Self::Python => {
+                command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/detector.py"), broker]).args(key)
+            }
+            Self::Go => command.args(["-broker", broker, "-key"]).args(key).arg("/dev/stdin"),
+        };
+        // A kit asks the program `cybermesh` for the numbers of a new stream.
+        let programs = cluster.program.parent().unwrap_or(folder).display();
+        command.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap_or_default()));
+        command.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/python"));
+        command.env("CYBERMESH_HOME", folder).stdin(Stdio::piped()).kill_on_drop(true);
+        command.stderr(File::create(folder.join("detector.log"))?);
+        Ok(command)
+    }
+}
+
+/// Writes one address for each of these numbers.
+async fn feed(detector: &mut Child, numbers: Range<u64>) -> Result<(), TestError> {
+    let address = |number| Ipv4Addr::from(0x0b00_0000 + u32::try_from(number).unwrap_or_default());
+    let lines: String = numbers.map(|number| address(number).to_string() + "\n").collect();
+    let input = detector.stdin.as_mut().ok_or_else(|| std::io::Error::other("the detector has no input"))?;
+    Ok(input.write_all(lines.as_bytes()).await?)
+}
+
+async fn await_events(
+    cluster: &mut TestCluster,
+    control: &mut ControlObserver,
+    detector: &mut Child,
+    events: u64,
+) -> Result<(), TestError> {
+    let mut ended = None;
+    let published = control.until(cluster, "the detector's events are published", |control| {
+        ended = detector.try_wait().ok().flatten();
+        ended.is_some() || control.events.len() as u64 >= events
+    });
+    published.await?;
+    ensure(ended.is_none(), || format!("the detector exited unexpectedly, {ended:?}: see detector.log"))
+}
+
+/// Checks that the example `follow` of the Go kit prints each event once, with its outcome.
+async fn check_follower(
+    cluster: &TestCluster,
+    control: &ControlObserver,
+    broker: &str,
+) -> Result<(), TestError> {
+    let mut command = Command::new(go_example(&cluster.local.folder, "follow")?);
+    command.args(["-broker", broker, "-genesis", &cluster.local.chain.to_string()]);
+    command.args(cluster.local.nodes.first().map(|node| node.home.join("genesis.cbor")));
+    let mut follower = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let output = follower.stdout.take().ok_or_else(|| std::io::Error::other("the follower has no output"))?;
+    let mut lines = BufReader::new(output).lines();
+    let mut expected: BTreeSet<_> =
+        control.events.iter().map(|(id, code)| format!("{id} {}", code.name())).collect();
+    while !expected.is_empty() {
+        let line = timeout(TIMEOUT, lines.next_line()).await.map_err(std::io::Error::other)??;
+        let is_expected = line.as_ref().is_some_and(|line| expected.remove(line));
+        ensure(is_expected, || {
+            format!("the follower printed {line:?}, and lacks {} events", expected.len())
+        })?;
+    }
+    Ok(())
+}
