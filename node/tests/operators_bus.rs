@@ -89,6 +89,20 @@ fn child_cannot_open_the_key_of_the_validator() {
 
 #[cfg(target_os = "linux")]
 #[test]
+fn probe_of_doctor_cannot_open_the_key_of_the_validator() {
+    let workspace = Workspace::new();
+    let key = workspace.folder.path().join("key.so");
+    std::os::unix::fs::symlink(workspace.home(1).join("keys/validator.key"), &key).unwrap();
+    let plugin = format!("plugin.library.paths={}", key.display());
+    let variables = [("CYBERMESH_KAFKA__BROKERS", "127.0.0.1:1"), ("CYBERMESH_KAFKA__CLIENT", &plugin)];
+    let output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], &variables);
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let bus = report["checks"].as_array().unwrap().iter().find(|check| check["check"] == "bus").unwrap();
+    assert!(bus["seen"].as_str().unwrap().contains("Permission denied"), "{bus}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
 fn child_is_replaced_after_a_kill_and_after_the_renewal_of_its_certificate() {
     let workspace = Workspace::new();
     let [authority, renewed] = ["kafka-ca.crt", "renewed.crt"].map(|name| workspace.folder.path().join(name));
@@ -159,6 +173,9 @@ fn settings_that_contradict_each_other_or_weaken_the_confinement_are_refused() {
         workspace.fails(&CHECK, &variables).1
     };
     assert_eq!(refused("BRIDGE_APART", "local"), "kafka.brokers contradicts kafka.bridge_apart");
+    assert!(refused("CLIENT", "ssl.ca.location=lost.pem").ends_with("/lost.pem, which does not exist"));
+    let unnamed = workspace.fails(&CHECK, &[("CYBERMESH_KAFKA__BRIDGE_APART", "bridge-1")]).1;
+    assert_eq!(unnamed, "kafka.bridge_apart names no principal");
     assert_eq!(refused("BROKERS", "kafka-1:7401"), "kafka.brokers has port 7401");
     for (name, value) in [
         ("CLIENT", "ssl.key.location=cluster/node-1/keys/validator.key"),

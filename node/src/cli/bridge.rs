@@ -1,15 +1,16 @@
 //! `cybermesh bridge`: connects one node with Kafka, as the node's child or apart.
 
-use std::io::{self, Read as _};
-use std::os::fd::AsFd as _;
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use cybermesh_api::pb::ChildSettings;
 use cybermesh_client::{Backoff, connect_parent};
 use cybermesh_ingest::bridge::{self, Settings, confinement};
-use cybermesh_ingest::kafka::Connection;
+use cybermesh_ingest::kafka::{Connection, is_embedded};
 use cybermesh_service::process::{runtime, shutdown_signal};
 use cybermesh_service::{Exit, Failure};
 use prost::Message as _;
@@ -19,12 +20,19 @@ use super::output::{Answer, LogArgs};
 
 /// After a session of 10 s, the pauses between attempts are short again.
 const STABLE_SESSION: Duration = Duration::from_secs(10);
+/// A probe gets 30 s, which is three timeouts of the Kafka client.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The answer of a probe is one error message of at most 4 KiB.
+const PROBE_BYTES_MAX: u64 = 4096;
 
 #[derive(Args)]
 pub(super) struct Bridge {
     /// Serve the parent `cybermesh start`, through the socket on standard input.
     #[arg(long, hide = true)]
     child: bool,
+    /// As a child of `cybermesh doctor`, only report whether the brokers answer.
+    #[arg(long, hide = true, requires = "child")]
+    probe: bool,
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
@@ -38,13 +46,13 @@ pub(super) fn run(arguments: &Bridge) -> Result<Answer, Failure> {
     if !arguments.child {
         return apart(arguments);
     }
-    let Err(failure) = child() else { return Ok(Answer::empty()) };
+    let Err(failure) = child(arguments.probe) else { return Ok(Answer::empty()) };
     // The node's log takes one line better than the explanation for a terminal.
     log(&failure);
     Ok(Answer::empty().with_exit(Exit::Error))
 }
 
-fn child() -> Result<(), Failure> {
+fn child(is_probe: bool) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::file("the socket of the parent node".as_ref(), &error);
     confinement::shrink_stacks().map_err(|error| Failure::file("the running program".as_ref(), &error))?;
     let settings = read_settings().map_err(failed)?;
@@ -52,10 +60,37 @@ fn child() -> Result<(), Failure> {
     let ChildSettings { brokers, properties, embedded, .. } = settings;
     let connection =
         Connection { bootstrap: brokers, properties: properties.into_iter().collect(), embedded };
-    let socket = parent_socket().map_err(failed)?;
+    let mut socket = parent_socket().map_err(failed)?;
+    if is_probe {
+        let result = is_embedded(&connection).map_err(|error| error.to_string());
+        return socket.write_all(serde_json::json!(result).to_string().as_bytes()).map_err(failed);
+    }
     until_ended(async {
         bridge::run(connect_parent(socket).await?, Settings { connection }, std::future::pending()).await
     })
+}
+
+/// Asks the brokers in a confined child whether they are embedded. A hostile broker could take over a Kafka client in the
+/// caller's process, which can read the node's keys. The inner error is the Kafka client's.
+pub(super) fn probe(settings: &ChildSettings) -> io::Result<Result<bool, String>> {
+    let (mut socket, inherited) = UnixStream::pair()?;
+    socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    let mut child = Command::new(std::env::current_exe()?)
+        .args(["bridge", "--child", "--probe"])
+        .env_clear()
+        .envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"))
+        .stdin(OwnedFd::from(inherited))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
+    let settings = settings.encode_to_vec();
+    let length = u32::try_from(settings.len()).map_err(io::Error::other)?.to_be_bytes();
+    let answer = socket
+        .write_all(&[length.as_slice(), &settings].concat())
+        .and_then(|()| Ok(serde_json::from_reader(socket.take(PROBE_BYTES_MAX))?));
+    child.kill()?;
+    child.wait()?;
+    answer
 }
 
 fn parent_socket() -> io::Result<UnixStream> {

@@ -9,7 +9,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_ingest::kafka::{Connection, is_embedded};
 use cybermesh_server::health::checks;
 use cybermesh_server::health::checks::{Check, SETTINGS, Severity};
 use cybermesh_server::health::home::HomeChecks;
@@ -17,9 +16,9 @@ use cybermesh_server::home::Home;
 use cybermesh_service::{Exit, Failure};
 use serde::Deserialize;
 
-use super::health;
 use super::node_home::NodeHome;
 use super::output::{Answer, plural};
+use super::{bridge, health};
 
 /// Timeout for a TCP connection to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,11 +56,16 @@ fn run_checks(home: &Home) -> Vec<Check> {
         Err(_) => check_stopped(home),
     };
     // The admin port does not repeat a broker's text, so the command asks the brokers for the cause of a failure.
-    if !results.iter().any(|result| result.name == "bus" && result.state == Severity::Ok)
-        && let Some(bus) = check_bus(home)
-    {
-        results.retain(|result| result.name != "bus");
-        results.push(bus);
+    match results.iter_mut().find(|result| result.name == "bus") {
+        None => results.extend(check_bus(home)),
+        Some(bus) if bus.state == Severity::Ok => {}
+        // Brokers that answer do not mend a bridge that is down, so the node's verdict stays.
+        Some(bus) => {
+            if let Some(probe) = check_bus(home).filter(|probe| probe.seen != bus.seen) {
+                bus.seen = format!("{}; {}", bus.seen, probe.seen);
+            }
+            bus.command = Some(SETTINGS.into());
+        }
     }
     results
 }
@@ -122,9 +126,9 @@ fn check_peer(name: &str, address: &str) -> Check {
 
 fn check_bus(home: &Home) -> Option<Check> {
     let settings = home.child_settings().ok()??;
-    let properties = settings.properties.into_iter().collect();
-    let connection = Connection { bootstrap: settings.brokers, properties, embedded: false };
-    Some(match is_embedded(&connection) {
+    let result = bridge::probe(&settings)
+        .unwrap_or_else(|error| Err(format!("the confined probe of the brokers gave no answer: {error}")));
+    Some(match result {
         Ok(is_embedded) => checks::broker(is_embedded),
         Err(error) => Check::warning("bus", error, "check kafka.brokers and the credentials", SETTINGS),
     })

@@ -37,11 +37,21 @@ pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
     let answer = Answer::new(format!("the node is {}", text("state")))
         .field_as("certified", body["certified"].to_string(), body["certified"].clone())
         .field_as("links", body["links"].to_string(), body["links"].clone());
-    if body["state"] == "ready" {
-        Ok(answer)
-    } else {
-        Ok(answer.field("because", text("reason")).with_exit(Exit::Unhealthy))
+    if body["state"] != "ready" {
+        return Ok(answer.field("because", text("reason")).with_exit(Exit::Unhealthy));
     }
+    // A node decides without Kafka, so a problem of its bus is no reason to restart it.
+    Ok(match bus_problem(listen) {
+        Some(problem) => answer.field("bus", problem),
+        None => answer,
+    })
+}
+
+fn bus_problem(listen: SocketAddr) -> Option<String> {
+    let body: Value = serde_json::from_str(&get(listen, "/v1/health").ok()?).ok()?;
+    let bus =
+        body["checks"].as_array()?.iter().find(|check| check["check"] == "bus" && check["state"] != "ok")?;
+    Some(bus["seen"].as_str()?.to_owned())
 }
 
 /// Fetches and parses `/readyz`.

@@ -24,6 +24,8 @@ pub(crate) struct Kafka {
     enabled: bool,
     /// Whether the bridge reports, or null without a bridge.
     bridge: Option<Liveness>,
+    /// Whether the bridge reports that the brokers answer.
+    reachable: bool,
     /// Whether this node's bridge writes the records.
     leads: bool,
     inbound: Vec<PartitionLag>,
@@ -122,6 +124,7 @@ impl KafkaStatus {
         Kafka {
             enabled: self.enabled,
             bridge: self.enabled.then_some(if self.is_up { Liveness::Up } else { Liveness::Down }),
+            reachable: self.is_up && self.is_reachable,
             leads: self.leads,
             inbound,
             outbound: self.outbound.clone(),

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use cybermesh_api::pb;
 use cybermesh_proto::Code;
+use cybermesh_proto::access::is_principal;
 use cybermesh_service::SetupError;
 
 use super::Home;
@@ -83,6 +84,16 @@ impl Home {
     pub fn child_settings(&self) -> Result<Option<pb::ChildSettings>, SetupError> {
         let kafka = &self.config.kafka;
         if kafka.brokers.is_empty() {
+            if let Some(name) = kafka.bridge_apart.as_ref().filter(|name| !is_principal(name))
+                && name != crate::access::LOCAL
+            {
+                let note = format!("name the bridge's principal with its kind, such as cert:{name}");
+                return Err(SetupError::new(
+                    Code::ConfigField,
+                    "kafka.bridge_apart names no principal",
+                    note,
+                ));
+            }
             return Ok(None);
         }
         if kafka.bridge_apart.is_some() {
@@ -136,6 +147,7 @@ impl Home {
         for (name, path) in &self.config.kafka.client.0 {
             if name.ends_with(".location") || name.ends_with(".file") {
                 self.check_shareable(name, path.as_ref())?;
+                check_exists(name, path)?;
                 paths.push(path.clone());
             }
         }
@@ -191,4 +203,18 @@ pub(crate) fn inode(path: &Path) -> Option<(u64, u64)> {
 fn contains(outer: &Path, inner: &Path) -> bool {
     let (Some(outer), Ok(inner)) = (inode(outer), inner.canonicalize()) else { return false };
     inner.ancestors().any(|above| inode(above) == Some(outer))
+}
+
+/// The Kafka client reports a missing file with an error number of OpenSSL. The word `probe` makes it search the system.
+fn check_exists(property: &str, path: &str) -> Result<(), SetupError> {
+    if path == "probe" || Path::new(path).exists() {
+        return Ok(());
+    }
+    let tried = std::path::absolute(path).unwrap_or_else(|_| path.into());
+    let what = format!("the Kafka property {property} names {}, which does not exist", tried.display());
+    Err(SetupError::new(
+        Code::ConfigField,
+        what,
+        "a relative path in kafka.client starts at the working directory",
+    ))
 }
