@@ -106,6 +106,21 @@ func TestCriticalEventOtherTypeAndSizeEndABundle(t *testing.T) {
 	}
 }
 
+func TestEventWithCustodyTravelsAlone(t *testing.T) {
+	entries := make([]queued, 5)
+	for index := range entries {
+		entries[index].event = Event{Type: "Network.Scan.v1", Seq: uint64(index + 1)}
+	}
+	entries[2].event.Custody = []CustodyHop{{}}
+	var sizes []int
+	for _, bundle := range cutIntoBundles(entries) {
+		sizes = append(sizes, len(bundle))
+	}
+	if !slices.Equal(sizes, []int{2, 1, 2}) {
+		t.Errorf("the bundles have %v events", sizes)
+	}
+}
+
 func TestBundleThatKafkaNeverGotIsSentByTheNextProducer(t *testing.T) {
 	broker, kafka := startBroker(t)
 	ctx, config := limited(t), producerConfig(t, kafka)
