@@ -24,6 +24,8 @@ from support import open_url, run
 BUNDLE = 64
 # The searches for the highest rate start at these rates, and end once they know the rate to 5 %.
 SINGLE_FROM, BUNDLED_FROM, PRECISION = 2000, 8000, 0.05
+PROBE_SECONDS = 6
+RATE, CPU, SINGLE = "highest rate {}, events/s", "CPU per event and replica at the highest rate {}, µs", "of single events"
 SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", "payload", "state")]
 HEIGHT = "cybermesh_engine_certified_height"
 OLDEST = 'cybermesh_storage_oldest_height{window="blocks"}'
@@ -103,18 +105,29 @@ def steady(cluster: Cluster, figures: dict, at: str, rate: int, seconds: int, su
 
 
 def highest(cluster: Cluster, figures: dict, name: str, seconds: int, subjects: str, bundle: int):
-    """Adds the highest rate with a p99 below 1 s. The search raises the rate by half until a round fails, and then bisects."""
-    kept, failed, cpu, rate = 0, None, 0.0, first_rate(cluster, bundle)
+    """Adds the highest rate with a p99 below 1 s. Short rounds raise the rate by half until one fails, and then bisect.
+    Only a round of full length counts, so the rate then falls until such a round is kept."""
+    kept, failed, rate = 0, None, first_rate(cluster, bundle)
     while failed is None or failed - kept > max(failed * PRECISION, 50):
-        result = bench(cluster, rate, seconds, subjects, bundle)
-        if result["kept"]:
-            kept, cpu = rate, float(result["us_per_event_and_node"])
+        if bench(cluster, rate, min(seconds, PROBE_SECONDS), subjects, bundle)["kept"]:
+            kept = rate
         else:
             failed = rate
         rate = rate * 3 // 2 if failed is None else (kept + failed) // 2
         yield
-    figures[f"highest rate {name}, events/s"] = kept
-    figures[f"CPU per event and replica at the highest rate {name}, µs"] = cpu
+    while kept and not (result := bench(cluster, kept, seconds, subjects, bundle))["kept"]:
+        kept = int(kept * (1 - 2 * PRECISION))
+        yield
+    figures[RATE.format(name)] = kept
+    figures[CPU.format(name)] = float(result["us_per_event_and_node"]) if kept else 0.0
+
+
+def highest_bundled(cluster: Cluster, figures: dict, name: str, seconds: int, subjects: str):
+    """Works like `highest`. A program without bundles has only one load, whose figures are known already."""
+    if knows(cluster.program, "--bundle"):
+        yield from highest(cluster, figures, name, seconds, subjects, BUNDLE)
+    else:
+        figures.update({row.format(name): figures[row.format(SINGLE)] for row in (RATE, CPU)})
 
 
 def measurements(cluster: Cluster, figures: dict, seconds: int, stored: int) -> list:
@@ -123,9 +136,9 @@ def measurements(cluster: Cluster, figures: dict, seconds: int, stored: int) -> 
     return [
         steady(cluster, figures, "at 100 single events/s", 100, seconds, zipf, 1),
         steady(cluster, figures, "at 1,000 events/s, bundled as they come", 1000, seconds, zipf, None),
-        highest(cluster, figures, "of single events", seconds, zipf, 1),
-        highest(cluster, figures, f"in bundles of {BUNDLE}", seconds, zipf, BUNDLE),
-        highest(cluster, figures, f"in bundles of {BUNDLE} with only new subjects", seconds, "new", BUNDLE),
+        highest(cluster, figures, SINGLE, seconds, zipf, 1),
+        highest_bundled(cluster, figures, f"in bundles of {BUNDLE}", seconds, zipf),
+        highest_bundled(cluster, figures, f"in bundles of {BUNDLE} with only new subjects", seconds, "new"),
     ]
 
 

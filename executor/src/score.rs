@@ -452,10 +452,13 @@ impl Flat for Contributor {
 
 impl Flat for Contribution {
     fn write(&self, out: &mut Buffer) {
-        out.extend_from_slice(&[self.contributor, self.verdict.into()]);
-        out.extend_from_slice(self.event.0.as_bytes());
-        out.extend_from_slice(&self.weight.to_be_bytes());
-        out.extend_from_slice(&self.at_ms.to_be_bytes());
+        // One append costs a quarter of four.
+        let mut bytes = [0; 44];
+        bytes[..2].copy_from_slice(&[self.contributor, self.verdict.into()]);
+        bytes[2..34].copy_from_slice(self.event.0.as_bytes());
+        bytes[34..36].copy_from_slice(&self.weight.to_be_bytes());
+        bytes[36..].copy_from_slice(&self.at_ms.to_be_bytes());
+        out.extend_from_slice(&bytes);
     }
 
     fn read(rest: &mut &[u8]) -> Option<Self> {

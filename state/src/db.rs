@@ -35,7 +35,7 @@ use crate::{checksum, directory};
 pub(crate) use cursor::Snapshot;
 
 /// The layout that this program reads and writes. Any change of families, keys or values raises the number.
-const FORMAT: u32 = 7;
+const FORMAT: u32 = 8;
 /// RocksDB changes files when it opens a database. The number stands in a file of its own, so that a program
 /// refuses a foreign layout without touching it.
 const FORMAT_FILE: &str = "FORMAT";

@@ -55,6 +55,8 @@ pub(crate) enum AccessPattern {
     Rewritten,
     /// Rows that are scanned in key order.
     Ordered,
+    /// Large rows, mostly of hashes, that expire soon and usually unread. Compression would not pay.
+    Transient,
     /// Incompressible rows that are grouped by a key prefix of the given length.
     Grouped(usize),
 }
@@ -191,6 +193,7 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
             options.set_compression_type(DBCompressionType::Lz4);
         }
         AccessPattern::Ordered => options.set_compression_type(DBCompressionType::Lz4),
+        AccessPattern::Transient => {}
         AccessPattern::Grouped(shared) => {
             table.set_bloom_filter(BLOOM_BITS, false);
             table.set_whole_key_filtering(false);

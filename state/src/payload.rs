@@ -6,8 +6,8 @@
 //! **Held certificates.** [`PayloadStore::defer_certificate`] shows a certificate to readers before it is on disk.
 //! The next put writes it, so it needs no sync of its own. A crash loses the held certificates.
 //!
-//! **Heights.** The key of a block starts with its height, and the key of a batch with its registry height,
-//! so old bodies leave the disk in whole files. An index maps each ID to that height, and a body exists only
+//! **Heights.** The key of a block starts with its height, and the key of a batch with the highest registry height
+//! so far, so old bodies leave the disk in whole files. An index maps each ID to its key, and a body exists only
 //! while it has an index entry. A second put of a body has no effect, and neither has a put below the heights
 //! that this process has dropped.
 //!
@@ -15,6 +15,7 @@
 
 mod chunks;
 mod drop;
+mod place;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,6 +32,8 @@ use crate::expiry::{Expiry, Floor, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
+
+use place::Place;
 
 const NAME: &str = "payload store";
 /// The layout version, which is the first byte of every key.
@@ -92,8 +95,8 @@ const BLOCK_KIND: BodyKind =
 /// An open payload store.
 pub struct PayloadStore {
     pub(crate) db: Db,
-    /// Serializes writers, because a put reads the index before it writes.
-    write_lock: Mutex<()>,
+    /// Serializes writers, because a put reads the index before it writes. The value is the place of the newest batch.
+    write_lock: Mutex<Place>,
     /// The certificates that wait for the next put.
     deferred: Mutex<BTreeMap<Height, Bytes>>,
 }
@@ -130,7 +133,7 @@ impl PayloadStore {
 
     fn from_db(db: Db, owner: &Owner) -> Result<Self, StateError> {
         owner.check("the owner of the payload store", &db.get_required(&MARKS, OWNER_KEY)?)?;
-        Ok(Self { db, write_lock: Mutex::new(()), deferred: Mutex::default() })
+        Ok(Self { db, write_lock: Mutex::default(), deferred: Mutex::default() })
     }
 
     /// Makes writes wait on a full disk, instead of failing with [`StateError::Full`].
@@ -163,17 +166,18 @@ impl PayloadStore {
 
     /// Writes all payloads and the held certificates atomically, and returns after they are synced to disk.
     pub fn put(&self, payloads: &[Payload<'_>]) -> Result<(), StateError> {
-        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut batch = self.db.batch();
         let deferred = self.deferred().clone();
         let certificates = deferred.iter().map(|(height, bytes)| Payload::Certificate(*height, bytes));
         for payload in certificates.chain(payloads.iter().copied()) {
             match payload {
                 Payload::Batch(height, id, bytes) => {
-                    self.put_if_absent(&mut batch, BATCH_KIND, height, &id.0, bytes)?
+                    *newest = newest.next(height);
+                    self.put_if_absent(&mut batch, BATCH_KIND, *newest, &id.0, bytes)?
                 }
                 Payload::Block(height, id, bytes) => {
-                    self.put_if_absent(&mut batch, BLOCK_KIND, height, &id.0, bytes)?
+                    self.put_if_absent(&mut batch, BLOCK_KIND, Place::of_block(height), &id.0, bytes)?
                 }
                 Payload::Certificate(height, bytes) => {
                     ensure_within("a decision certificate", bytes.len(), DecisionCertificate::BYTES_MAX)?;
@@ -198,33 +202,30 @@ impl PayloadStore {
         &self,
         batch: &mut Batch<'_>,
         kind: BodyKind,
-        height: Height,
+        place: Place,
         id: &Digest,
         bytes: &[u8],
     ) -> Result<(), StateError> {
         ensure_within(kind.family.name, bytes.len(), kind.limit)?;
-        if height < self.db.expired.get(kind.floor) || self.height(kind, id)?.is_some() {
+        if place.height < self.db.expired.get(kind.floor) || self.place(kind, id)?.is_some() {
             return Ok(());
         }
-        let key = body_key(height, id);
+        let key = place.key(id);
         if kind.family == BATCHES {
             chunks::put(batch, &key, bytes);
         } else {
             batch.put(&kind.family, &key, bytes);
         }
-        batch.put(&HEIGHTS, &index_key(kind, id), &height.get().to_be_bytes());
-        batch.put(&BODIES, &list_key(kind, height, id), &[]);
+        batch.put(&HEIGHTS, &index_key(kind, id), &place.to_bytes());
+        batch.put(&BODIES, &list_key(kind, place.height, id), &[]);
         Ok(())
     }
 
-    /// Returns the height under which a body is stored.
-    fn height(&self, kind: BodyKind, id: &Digest) -> Result<Option<Height>, StateError> {
+    /// Returns the place of a stored body.
+    fn place(&self, kind: BodyKind, id: &Digest) -> Result<Option<Place>, StateError> {
         let key = index_key(kind, id);
-        let Some(found) = self.db.get(&HEIGHTS, &key)? else {
-            return Ok(None);
-        };
-        let height = number_from(&found, 0).ok_or_else(|| HEIGHTS.damaged(&key, "invalid height"))?;
-        Ok(Some(Height::new(height)))
+        let invalid = || HEIGHTS.damaged(&key, "invalid height");
+        self.db.get_with(&HEIGHTS, &key, |found| Place::from_bytes(found).ok_or_else(invalid))
     }
 
     /// Runs a read. A concurrent drop between the index read and the body read looks like corruption, so a
@@ -237,10 +238,10 @@ impl PayloadStore {
     }
 
     fn read(&self, kind: BodyKind, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
-        let Some(height) = self.height(kind, id)? else {
+        let Some(place) = self.place(kind, id)? else {
             return Ok(None);
         };
-        let key = body_key(height, id);
+        let key = place.key(id);
         let bytes = if kind.family == BATCHES {
             chunks::read(&self.db, &key)?
         } else {
@@ -259,8 +260,8 @@ impl PayloadStore {
     /// index of the transaction in that item. Returns `None` if the batch is not stored or has no such transaction.
     pub fn item(&self, batch: &BatchId, index: u32) -> Result<Option<(Item, usize)>, StateError> {
         self.retrying(|| {
-            let Some(height) = self.height(BATCH_KIND, &batch.0)? else { return Ok(None) };
-            chunks::item(&self.db, &body_key(height, &batch.0), index)
+            let Some(place) = self.place(BATCH_KIND, &batch.0)? else { return Ok(None) };
+            chunks::item(&self.db, &place.key(&batch.0), index)
         })
     }
 
@@ -272,12 +273,12 @@ impl PayloadStore {
 
     /// Returns whether a batch is stored, without reading its body.
     pub fn contains_batch(&self, id: &BatchId) -> Result<bool, StateError> {
-        Ok(self.height(BATCH_KIND, &id.0)?.is_some())
+        Ok(self.place(BATCH_KIND, &id.0)?.is_some())
     }
 
     /// Returns whether a block is stored, without reading its body.
     pub fn contains_block(&self, id: &BlockId) -> Result<bool, StateError> {
-        Ok(self.height(BLOCK_KIND, &id.0)?.is_some())
+        Ok(self.place(BLOCK_KIND, &id.0)?.is_some())
     }
 
     /// Returns the encoded block, if it is stored.
@@ -358,11 +359,6 @@ impl PayloadStore {
         }
         Ok(body.len())
     }
-}
-
-/// Builds the 41-byte key `version ‖ height ‖ id`.
-fn body_key(height: Height, id: &Digest) -> Vec<u8> {
-    [&[KEY_VERSION], height.get().to_be_bytes().as_slice(), id.as_bytes()].concat()
 }
 
 /// Builds the 34-byte key `version ‖ kind ‖ id`.

@@ -267,7 +267,7 @@ fn store_of_another_format_is_refused_unchanged() {
         let before: Vec<_> = contents().collect();
         assert_eq!(
             dir.try_open().err(),
-            Some(StateError::Format { store: "state store", found, supported: 7 })
+            Some(StateError::Format { store: "state store", found, supported: 8 })
         );
         assert!(contents().eq(before), "the refusal changed a file");
     };

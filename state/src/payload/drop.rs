@@ -3,8 +3,8 @@
 use cybermesh_proto::{BatchId, Digest, Height};
 
 use super::{
-    BATCH_KIND, BLOCK_KIND, BODIES, BodyKind, HEIGHTS, PayloadStore, body_key, chunks, index_key, list_key,
-    listed_id, number_key,
+    BATCH_KIND, BLOCK_KIND, BODIES, BodyKind, HEIGHTS, PayloadStore, chunks, index_key, list_key, listed_id,
+    number_key,
 };
 use crate::error::StateError;
 use crate::failpoints::{self, Failpoint};
@@ -49,10 +49,10 @@ impl PayloadStore {
         let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let mut batch = self.db.batch();
         for BatchId(id) in ids {
-            let Some(height) = self.height(BATCH_KIND, id)? else { continue };
-            chunks::remove(&mut batch, &self.db, &body_key(height, id))?;
+            let Some(place) = self.place(BATCH_KIND, id)? else { continue };
+            chunks::remove(&mut batch, &self.db, &place.key(id))?;
             batch.delete(&HEIGHTS, &index_key(BATCH_KIND, id));
-            batch.delete(&BODIES, &list_key(BATCH_KIND, height, id));
+            batch.delete(&BODIES, &list_key(BATCH_KIND, place.height, id));
         }
         self.db.write(batch)
     }

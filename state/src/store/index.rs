@@ -8,7 +8,6 @@
 //! a key is in both places, and later in two files. A set has each key once, so no reader sees a duplicate.
 
 use std::collections::BTreeSet;
-use std::ops::Bound::{Excluded, Included};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use cybermesh_proto::Height;
@@ -20,7 +19,7 @@ use crate::db::Batch;
 use crate::error::StateError;
 use crate::expiry::Floor;
 
-/// A table file is due at 131,072 keys, which take about 14 MB of memory.
+/// A table file is due at 131,072 keys, which take about 7 MB of memory.
 const FILE_KEYS: usize = 128 * 1024;
 /// A table file is also due after 4,096 heights, which bounds the rows that a start reads on a quiet chain.
 const FILE_HEIGHTS: u64 = 4096;
@@ -29,7 +28,32 @@ const TAIL_KEYS_MAX: usize = 2 * FILE_KEYS;
 
 /// The key of an ID has 47 bytes, and so needs no allocation.
 pub(super) type Key = SmallVec<[u8; 48]>;
-type Keys = BTreeSet<Key>;
+
+/// Sorted runs of keys, each less than half as long as the one before it. Merging them reads memory in order, while
+/// a tree would miss the cache several times for each key.
+#[derive(Default)]
+struct Runs(Vec<Vec<Key>>);
+
+impl Runs {
+    fn len(&self) -> usize {
+        self.0.iter().map(Vec::len).sum()
+    }
+
+    fn add(&mut self, mut run: Vec<Key>) {
+        run.sort_unstable();
+        while let Some(older) = self.0.pop_if(|older| older.len() <= 2 * run.len()) {
+            run = merged(older, run);
+        }
+        self.0.push(run);
+    }
+}
+
+/// Merges two sorted runs. The stable sort finds both, and takes linear time.
+fn merged(mut older: Vec<Key>, newer: Vec<Key>) -> Vec<Key> {
+    older.extend(newer);
+    older.sort();
+    older
+}
 
 /// The keys that are in no table file yet.
 #[derive(Default)]
@@ -41,9 +65,9 @@ pub(super) struct Index {
 
 #[derive(Default)]
 struct Tail {
-    open: Keys,
+    open: Runs,
     /// The keys of the file that is being written.
-    sealed: Arc<Keys>,
+    sealed: Arc<Vec<Key>>,
     /// The height of the newest keys.
     height: Height,
 }
@@ -65,7 +89,7 @@ impl StateReader {
     /// Adds the keys of a block that is on disk.
     pub(super) fn add_to_index(&self, height: Height, keys: Vec<Key>) {
         self.tail(|tail| {
-            tail.open.extend(keys);
+            tail.open.add(keys);
             tail.height = height;
         });
     }
@@ -77,11 +101,11 @@ impl StateReader {
 
     /// Rebuilds the tail after a start.
     pub(super) fn read_unindexed(&self) -> Result<(), StateError> {
-        let mut open = Keys::new();
+        let mut open = Runs::default();
         for row in self.db.scan(&UNINDEXED, &keys::at(self.floors.get(Floor::Unindexed)), keys::END)? {
             let (name, bytes) = row?;
             let keys = Reader::new(&bytes).list(|reader| reader.bytes().map(Key::from_slice));
-            open.extend(keys.ok_or_else(|| UNINDEXED.damaged(&name, "invalid list of keys"))?);
+            open.add(keys.ok_or_else(|| UNINDEXED.damaged(&name, "invalid list of keys"))?);
         }
         self.tail(|tail| *tail = Tail { open, height: self.newest().height, ..Tail::default() });
         Ok(())
@@ -100,7 +124,8 @@ impl StateReader {
         let _writer = self.index.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let (sealed, floor) = self.tail(|tail| {
             // Sealed keys are left only by a call that found the disk full.
-            Arc::make_mut(&mut tail.sealed).append(&mut tail.open);
+            let left = Arc::unwrap_or_clone(std::mem::take(&mut tail.sealed));
+            tail.sealed = Arc::new(tail.open.0.drain(..).rev().fold(left, merged));
             (Arc::clone(&tail.sealed), tail.height.next())
         });
         if !sealed.is_empty() {
@@ -126,8 +151,9 @@ impl StateReader {
         // A key leaves the tail only after it has entered the family, so this order of reads misses none.
         let mut found = BTreeSet::new();
         let tail = self.index.tail.read().unwrap_or_else(PoisonError::into_inner);
-        for keys in [&tail.open, &tail.sealed] {
-            let range = keys.range::<[u8], _>((Included(from), Excluded(below.max(from))));
+        for keys in tail.open.0.iter().chain([&*tail.sealed]) {
+            let range = keys.iter().skip(keys.partition_point(|key| key.as_slice() < from));
+            let range = range.take_while(|key| key.as_slice() < below);
             found.extend(range.filter(|key| is_wanted(key)).take(limit).map(|key| key.to_vec()));
         }
         drop(tail);

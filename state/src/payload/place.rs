@@ -1,0 +1,66 @@
+//! The keys of bodies.
+//!
+//! The keys of batches ascend in the order of their writes. Table files then never overlap, so RocksDB moves them
+//! between its levels instead of decompressing and compressing them again. After a start, one file may overlap.
+
+use cybermesh_proto::{Digest, Height};
+
+use super::KEY_VERSION;
+use crate::bytes::number_from;
+
+/// The position of a body in its family.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Place {
+    /// The height of a block, or the registry height of a batch. The body is dropped when the floor passes it.
+    pub(super) height: Height,
+    /// The height with which the key begins. It is never below `height`, so no file expires before its bodies.
+    key_height: Height,
+    /// The number of the batch's write since the start.
+    serial: u64,
+}
+
+impl Place {
+    pub(super) const fn of_block(height: Height) -> Self {
+        Self { height, key_height: height, serial: 0 }
+    }
+
+    /// Returns the place of the batch that is written after this one.
+    pub(super) fn next(self, height: Height) -> Self {
+        Self { height, key_height: self.key_height.max(height), serial: self.serial + 1 }
+    }
+
+    /// Builds the 49-byte key `version ‖ key height ‖ serial ‖ id`.
+    pub(super) fn key(self, id: &Digest) -> Vec<u8> {
+        let [height, serial] = [self.key_height.get(), self.serial].map(u64::to_be_bytes);
+        [[KEY_VERSION].as_slice(), &height, &serial, id.as_bytes()].concat()
+    }
+
+    pub(super) fn to_bytes(self) -> Vec<u8> {
+        [self.height.get(), self.key_height.get(), self.serial].map(u64::to_be_bytes).concat()
+    }
+
+    pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let [height, key_height, serial] =
+            [0, 8, 16].map(|start| number_from(bytes.get(..start + 8)?, start));
+        Some(Self { height: Height::new(height?), key_height: Height::new(key_height?), serial: serial? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::expiry::leading_height;
+
+    #[test]
+    fn keys_of_batches_ascend_whatever_their_heights_and_ids_and_never_expire_early() {
+        let (mut place, mut keys) = (Place::default(), Vec::new());
+        for (height, id) in [(5, 9), (5, 8), (3, 7), (6, 6), (4, 5)] {
+            place = place.next(Height::new(height));
+            assert_eq!(Place::from_bytes(&place.to_bytes()), Some(place));
+            let key = place.key(&Digest::new([id; 32]));
+            assert!(leading_height(&key) >= Some(Height::new(height)));
+            keys.push(key);
+        }
+        assert!(keys.is_sorted());
+    }
+}
