@@ -108,7 +108,7 @@ pub(crate) fn apply(
     let (code, denial) = apply_effect(ctx, decoded, producer)?;
     if !is_exempt(&signed.event().r#type) {
         let facts = producer.facts(signed, decoded.subject);
-        let bytes = || charged_bytes(signed, code);
+        let bytes = || charged_bytes(signed, matches!(code, Code::EventApplied | Code::EventAppliedLate));
         policy_effect::charge(ctx, producer.tenant.as_str(), &facts, producer.kid, bytes)?;
     }
     if let Some(message) = denial {
@@ -119,8 +119,8 @@ pub(crate) fn apply(
 
 /// Returns the bytes that a quota charges. A dead letter and a record of evidence repeat the signatures of the whole
 /// bundle, so their event pays for that copy instead of its share.
-fn charged_bytes(signed: &SignedEvent, code: Code) -> u64 {
-    let is_applied = matches!(code, Code::EventApplied | Code::EventAppliedLate);
+#[must_use]
+pub fn charged_bytes(signed: &SignedEvent, is_applied: bool) -> u64 {
     if is_applied && matches!(kind_of(&signed.event().r#type), EventKind::Finding) {
         signed.charged_bytes()
     } else {

@@ -109,7 +109,7 @@ mod members;
 pub mod memory;
 mod numbered;
 pub mod outbound;
-mod parallel;
+pub mod parallel;
 pub mod parameters;
 pub mod policy;
 mod policy_change;
@@ -136,4 +136,5 @@ pub mod window;
 pub mod winner;
 
 pub use context::{administrators_at, is_executing_item};
+pub use event::charged_bytes;
 pub use marks::is_used_by;

@@ -1,4 +1,4 @@
-//! Spreads the encoding and hashing of a large block over several threads.
+//! Spreads work over several threads: the encoding and hashing of a large block, and a node's checks of submissions.
 //!
 //! A result never depends on the number of threads. With one thread, or with little work, no thread is started.
 
@@ -35,18 +35,44 @@ pub(crate) fn join<T: Send>(
     })
 }
 
-/// Calls `work` for parts of the items, and concatenates the results in order.
+/// Calls `work` for parts of the rows or leaves, on as many threads as their number justifies.
 pub(crate) fn map<'a, T: Sync, U: Send>(
     threads: usize,
     items: &'a [T],
     work: &(dyn Fn(&'a [T]) -> Vec<U> + Sync),
 ) -> Vec<U> {
-    if !is_worth_splitting(threads, items.len()) {
+    map_parts(threads.min(items.len() / ITEMS_MIN), items, work)
+}
+
+/// Calls `work` for up to `parts` parts of the items, each on its own thread, and concatenates the results in order.
+pub fn map_parts<'a, T: Sync, U: Send>(
+    parts: usize,
+    items: &'a [T],
+    work: &(dyn Fn(&'a [T]) -> Vec<U> + Sync),
+) -> Vec<U> {
+    let parts = parts.min(items.len());
+    if parts <= 1 {
         return work(items);
     }
-    let (low, high) = items.split_at(items.len() / 2);
+    let (low, high) = items.split_at(items.len().saturating_mul(parts.div_ceil(2)).div_ceil(parts));
     let [mut results, rest] =
-        join(threads, items.len(), |threads| map(threads, low, work), |threads| map(threads, high, work));
+        join(parts, usize::MAX, |parts| map_parts(parts, low, work), |parts| map_parts(parts, high, work));
     results.extend(rest);
     results
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_keep_their_order_and_differ_by_at_most_one_item() {
+        let items = Vec::from_iter(0..10);
+        let sizes = |parts| map_parts(parts, &items, &|part| vec![part.len()]);
+        assert_eq!(
+            [0, 1, 3, 4, 99].map(sizes),
+            [vec![10], vec![10], vec![4, 3, 3], vec![3, 2, 3, 2], vec![1; 10]]
+        );
+        assert_eq!(map_parts(3, &items, &<[_]>::to_vec), items);
+    }
 }

@@ -6,6 +6,7 @@
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::LogState;
 use cybermesh_proto::merkle::{leaf_hash_of, root_of};
+use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Class, Code, Count, Digest, ItemId, ValidatorIndex};
 
@@ -41,8 +42,14 @@ pub(crate) fn execute_all<'b>(
                 Content::Bundle(bundle) => Sender::look_up(ctx, bundle.first())?,
                 _ => None,
             };
+            let mut is_skipped = false;
             for transaction in item.transactions() {
-                let code = execute(ctx, tree, sender.as_ref(), transaction)?;
+                let code = if is_skipped {
+                    Code::EventSeqUsed
+                } else {
+                    execute(ctx, tree, sender.as_ref(), transaction)?
+                };
+                is_skipped = planted(Fault::PartlyUsedBundleSkipped) && code == Code::EventSeqUsed;
                 decided.push(DecidedItem {
                     id: transaction.id(),
                     outcome: code.number(),

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
+use cybermesh_executor::charged_bytes;
 use cybermesh_executor::condition::Facts;
 use cybermesh_executor::in_force::InForce;
 use cybermesh_executor::policy::Priority;
@@ -64,10 +65,8 @@ impl Allowances {
             for signed in bundle.events().iter().filter(|signed| !is_exempt(&signed.event().r#type)) {
                 let event = signed.event();
                 let subject = Subject::parse(&event.entity_kind, &event.entity_value);
-                // The chain charges an event whose record repeats the signatures for that copy.
-                let has_copy = subject.is_none() || event.r#type.starts_with("Evidence.");
-                let bytes = if has_copy { signed.encode().len() as u64 } else { signed.charged_bytes() };
-                let charged = (signed.index(), bytes);
+                // Admission foresees only the dead letter of an invalid subject.
+                let charged = (signed.index(), charged_bytes(signed, subject.is_some()));
                 let facts = Facts::new(
                     event,
                     subject.as_ref(),

@@ -27,6 +27,7 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, Administrators, SignedGovernance, SignedRedrive};
+use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::{Checked, Decoded, Received, Text, Verified};
 use cybermesh_proto::{BatchSeq, Code, Digest, Epoch, Height, ItemId, Kid, Refusal};
 
@@ -278,6 +279,8 @@ impl RegistryView<'_> {
             if event.tenant != *key.tenant || event.network != self.checker.rules.network {
                 return Err(refused(Code::AuthzDenyTenant, self.describe_mismatch(event, &key.tenant)));
             }
+        } else if planted(Fault::BundlesOfBatchUnverified) {
+            return self.bundle_info(bundle, &key).map(Prechecked::Done);
         }
         Ok(Prechecked::Bundle(bundle.clone(), key))
     }

@@ -203,6 +203,29 @@ fn priority_lowers_a_lane_but_never_raises_it() {
 }
 
 #[test]
+fn pool_and_chain_charge_the_same_bytes_for_findings_evidence_and_invalid_subjects() {
+    let account = Account::new("a", "acme", sensor("a", "acme").key.role, &["Anomaly.*", "Evidence.*"]);
+    let bytes = Some(Rate { amount: 100, period_ms: MINUTE_MS });
+    let changes: [fn(&mut Event); 3] = [
+        |_| (),
+        |event| event.r#type = "Evidence.Pcap.v1".into(),
+        |event| event.entity_value = "none".into(),
+    ];
+    let [finding, evidence, invalid] = changes.map(|change| {
+        let mut cluster =
+            limited(&[&account], vec![Quota { events: None, bytes, ..per_minute(Per::Producer, 1) }]);
+        let mut events = events(&account, 1..=8);
+        events.iter_mut().for_each(change);
+        assert_eq!(cluster.submit_to(0, bundle(&account, &events)), Admission::Accepted);
+        let undecided = cluster.refusal(event_of(&account, 9, 4, 0));
+        cluster.decide();
+        assert_eq!(cluster.refusal(event_of(&account, 9, 4, 0)), undecided);
+        undecided.retry_after_ms.unwrap()
+    });
+    assert!(finding < evidence && finding < invalid, "{finding} {evidence} {invalid}");
+}
+
+#[test]
 fn tenants_share_by_weight() {
     let (heavy, light) = (sensor("x", "acme"), sensor("y", "light"));
     let mut cluster = Cluster::new(&[&heavy, &light]);

@@ -162,6 +162,18 @@ async fn attached_bridge_gets_answers_final_ids_and_ticks_until_another_replaces
             replies.iter().flat_map(|reply| &reply.refused).map(|answer| answer.number).collect();
         assert_eq!(refused, [1]);
         assert_eq!(are_final(&channel, names.clone()).await.unwrap(), [true, false]);
+        let height =
+            replies.iter().flat_map(|reply| &reply.blocks).find(|block| has_event(block)).unwrap().height;
+        let records_after = async |skip| {
+            let request = pb::OutboxRecordsRequest { from_height: height, skip };
+            let mut page = BridgeClient::new(channel.clone()).records(request).await.unwrap().into_inner();
+            assert!(!page.continues);
+            page.heights.swap_remove(0).records
+        };
+        let records = records_after(0).await;
+        for skip in [1, 2, records.len()] {
+            assert_eq!(records_after(skip as u64).await, records[skip..]);
+        }
         call.submit(vec![event]).await;
         let again = call.until(|reply| reply.answered == 3).await.unwrap().pop().unwrap();
         assert_eq!(again.known, [2]);

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, Stdio};
 
 use crate::common::Workspace;
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event::{Bundle, SignedEvent};
 use serde_json::{Value, json};
 
 /// Writes a configuration with one socket and these further keys, and returns the arguments that use it.
@@ -134,6 +134,24 @@ fn signed_event_verifies_and_refused_requests_use_no_number() {
     }
     assert_eq!(signer.request(&" ".repeat(6 * 64 * 1024 + 1)).0, 413);
     assert_eq!(signer.sign(), (0, 2));
+}
+
+#[test]
+fn events_of_one_request_share_a_bundle_or_are_all_refused() {
+    let workspace = workspace();
+    let mut signer = Signer::start(&workspace, "", FROM_ONE);
+    let (small, large) = (finding(json!({})), finding(json!({ "payload_text": "x".repeat(50_000) })));
+    let with_rule = small.clone() + &finding(json!({ "type": "Rule.Deny.v1" }));
+    for body in [String::new(), with_rule, small.repeat(257), large.repeat(3)] {
+        assert_eq!(signer.request(&body).0, 400, "{} bytes", body.len());
+    }
+    let bundle = Bundle::decode(signer.request(&[small.as_str(); 3].join("\n")).1).unwrap();
+    assert_eq!(Vec::from_iter(bundle.events().iter().map(|signed| signed.event().seq)), [1, 2, 3]);
+    assert_eq!(signer.sign(), (0, 4));
+    let mut log = String::new();
+    signer.process.kill().unwrap();
+    signer.stderr.read_to_string(&mut log).unwrap();
+    assert!(bundle.events().iter().all(|signed| log.contains(&signed.id().to_string())), "{log}");
 }
 
 #[test]

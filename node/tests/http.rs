@@ -261,6 +261,40 @@ impl Reader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn large_height_is_streamed_in_pages_and_resumed_within_any() {
+    let mut node = Node::new();
+    node.decide_large();
+    node.decide(vec![node.event(101)]);
+    let (address, _stop) = open(node.engine.clone()).await;
+    let ids = async |path: String, count: usize| {
+        let (mut reader, mut ids) = (Reader::open(address, &path).await, Vec::new());
+        while ids.len() < count {
+            ids.push(reader.next("\ndata: ").await.lines().next().unwrap()["id: ".len()..].to_owned());
+        }
+        ids
+    };
+    let all = ids("/v1/events/stream?from=start".into(), 101).await;
+    assert_eq!(BTreeSet::from_iter(all.iter().filter(|id| id.starts_with("1-"))).len(), 100);
+    assert_eq!(all[100], "2-0");
+    // The first page ends at about the 70th event.
+    for last in 66..72 {
+        assert_eq!(ids(format!("/v1/events/stream?after={}", all[last]), 100 - last).await, all[last + 1..]);
+    }
+    assert_eq!(ids("/v1/decisions/stream?from=start".into(), 2).await, ["1-0", "2-0"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_page_of_a_large_height_needs_only_its_own_batches() {
+    let mut node = Node::new();
+    node.stored_batches = 24;
+    node.decide_large();
+    let (address, _stop) = open(node.engine.clone()).await;
+    let mut reader = Reader::open(address, "/v1/events/stream?from=start").await;
+    assert!(reader.next("\ndata: ").await.contains("\nevent: event\n"));
+    assert!(reader.next("event: ended").await.contains("payload store"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn halt_ends_stream_with_resume_id() {
     let mut node = Node::new();
     let (address, _stop) = open(node.engine.clone()).await;

@@ -120,6 +120,10 @@ pub enum Fault {
     PruneIgnoresConsensus,
     /// The executor does not check whether an event's sequence number is already used.
     SeqUsedAgain,
+    /// The executor takes the rest of a bundle for duplicates once one of its numbers is used.
+    PartlyUsedBundleSkipped,
+    /// A voter trusts the author of a batch with the signatures of its bundles.
+    BundlesOfBatchUnverified,
     /// A reducer of the executor panics at an event of type `Planted.Panic.v1`, after it has written.
     ReducerPanics,
     /// The consumer's offset moves past an event as soon as the event is submitted.
@@ -185,7 +189,7 @@ pub const fn planted(_fault: Fault) -> bool {
 
 impl Fault {
     /// The faults in consensus, the mempool and the executor that the simulator must detect.
-    pub const ALL: [Self; 56] = [
+    pub const ALL: [Self; 58] = [
         Self::DecideOnHeight,
         Self::ParentUntied,
         Self::VoteBeforePersist,
@@ -242,5 +246,7 @@ impl Fault {
         Self::SnapshotPartUnverified,
         Self::PruneIgnoresConsensus,
         Self::SeqUsedAgain,
+        Self::PartlyUsedBundleSkipped,
+        Self::BundlesOfBatchUnverified,
     ];
 }

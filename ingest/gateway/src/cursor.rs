@@ -8,12 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use cybermesh_client::submitter::{Fate, Submitter};
-use cybermesh_client::{BATCH_EVENTS_MAX, UnsignedEvent, unused_seq};
+use cybermesh_client::{UnsignedEvent, unused_seq};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ItemId, Refusal};
 use cybermesh_service::Failure;
 
 use super::{Checkpoint, DirectSource, Origin};
+
+/// A batch has at most 512 events, whose bundles are in flight together. An abandoned batch then leaves at most half a
+/// chunk of the stream's window unused, so the window still advances at once (docs/reference/effects.md, §3).
+pub(crate) const PLAN_EVENTS_MAX: usize = 512;
 
 /// The place of a record in its source: the ID of a Redis entry, or the number of a file and the offset after a line.
 /// The default, `0-0`, precedes all records.
@@ -42,7 +46,7 @@ pub(crate) fn first_batch(records: impl Iterator<Item = MappedRecord>) -> Vec<Ma
     let mut count = 0_usize;
     let fitting = records.take_while(|(_, events)| {
         count = count.saturating_add(events.as_ref().map_or(0, Vec::len));
-        count <= BATCH_EVENTS_MAX
+        count <= PLAN_EVENTS_MAX
     });
     fitting.collect()
 }
@@ -303,6 +307,14 @@ mod tests {
 
     fn start() -> Cursor {
         Cursor::new(Position::default(), Origin { producer: Kid(Digest::ZERO), mapping: "m".into() })
+    }
+
+    #[test]
+    fn backlog_fills_a_batch_with_several_bundles() {
+        let backlog = records(&Vec::from_iter(1..=600));
+        let events = plan(&start(), first_batch(backlog.into_iter()), 0).events;
+        let first = cybermesh_client::BundleSize::MAX.first_bundle(&events);
+        assert_eq!((first, events.len()), (256, 512));
     }
 
     /// Plans a batch as a process that has just read the stored cursor.

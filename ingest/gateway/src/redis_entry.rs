@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_client::BATCH_EVENTS_MAX;
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::Refusal;
 use redis::{Cmd, ParsingError, Value};
 
 use crate::Mapping;
-use crate::cursor::{MappedRecord, Position};
+use crate::cursor::{MappedRecord, PLAN_EVENTS_MAX, Position};
 use crate::log_source::{DEAD_LETTER_BYTES_MAX, REASON_CHARS_MAX};
 
 /// The field that contains an entry's record.
@@ -75,7 +74,7 @@ fn entry_bytes(entry: &Entry) -> usize {
 pub(super) fn next_count(count: usize, entries: &[Entry]) -> usize {
     let largest = entries.iter().map(entry_bytes).max().unwrap_or_default();
     let fitting = READ_BYTES.checked_div(largest).unwrap_or(usize::MAX);
-    count.saturating_mul(4).min(fitting).clamp(1, BATCH_EVENTS_MAX)
+    count.saturating_mul(4).min(fitting).clamp(1, PLAN_EVENTS_MAX)
 }
 
 /// Returns the fields that fit into a dead letter. The last value may lose its end.
@@ -142,7 +141,7 @@ mod tests {
     #[test]
     fn reads_grow_only_while_entries_are_small() {
         let after = |count, bytes| next_count(count, &[entry_of(1, 1), entry_of(1, bytes)]);
-        assert_eq!([after(1, 100), after(256, 100)], [4, 256]);
+        assert_eq!([after(1, 100), after(256, 100)], [4, 512]);
         assert_eq!([after(256, 2_000_000), after(256, READ_BYTES)], [8, 1]);
     }
 

@@ -20,8 +20,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
-use cybermesh_proto::event::Bundle;
+use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::event_type::is_covered;
+use cybermesh_proto::limits::{BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::listen::accept;
@@ -54,13 +55,9 @@ pub(super) struct StreamSigner {
 }
 
 impl StreamSigner {
-    /// Signs an event file that has no stream and no sequence number, as a bundle of one.
-    fn sign(&mut self, json: &[u8]) -> Result<Bundle, Failure> {
-        let start_us = now_us();
-        let mut fields: Map<String, Value> = serde_json::from_slice(json).map_err(|error| {
-            Failure::usage(format!("invalid event JSON: {error}"), "send one JSON object")
-        })?;
-        for (name, number) in [("stream", u64::from(self.counter.stream)), ("seq", self.counter.next_seq)] {
+    /// Gives an event its stream, its sequence number and the defaults.
+    fn complete(&self, mut fields: Map<String, Value>, seq: u64) -> Result<Draft, Failure> {
+        for (name, number) in [("stream", u64::from(self.counter.stream)), ("seq", seq)] {
             if fields.insert(name.to_owned(), number.into()).is_some() {
                 return Err(Failure::usage(format!("the gateway assigns {name}"), "leave the field out"));
             }
@@ -74,28 +71,53 @@ impl StreamSigner {
             let what = format!("this socket does not sign the type {event_type}");
             return Err(Failure::usage(what, "list the type in `types` of the source"));
         }
+        Draft::from_value(Value::Object(fields))
+    }
+
+    /// Signs the events of an event file without streams and sequence numbers, as one bundle.
+    fn sign(&mut self, json: &[u8]) -> Result<Bundle, Failure> {
+        let start_us = now_us();
+        let (mut drafts, mut next_seq) = (Vec::new(), self.counter.next_seq);
+        // One event too many is enough for the refusal.
+        for fields in serde_json::Deserializer::from_slice(json).into_iter().take(BUNDLE_EVENTS_MAX + 1) {
+            let invalid = |error| {
+                Failure::usage(format!("invalid event JSON: {error}"), "send JSON objects, in no array")
+            };
+            drafts.push(self.complete(fields.map_err(invalid)?, next_seq)?);
+            next_seq = next_seq.saturating_add(1);
+        }
         // A socket also works without a node. The chain applies the rules in any case.
         let rules = self.key.deny_rules().unwrap_or_default();
-        let bundle =
-            Draft::sign(vec![Draft::from_value(Value::Object(fields))?], &self.key.signer.keys, &rules)?;
-        let signed = bundle.first();
-        let event = signed.event();
-        self.counter.advance()?;
-        let line = json!({
-            "at": utc_from_ms(now_ms()),
-            "signed": signed.id().to_string(),
-            "type": event.r#type,
-            "tenant": event.tenant,
-            "subject": format!("{} {}", event.entity_kind, event.entity_value),
-            "stream": event.stream,
-            "seq": event.seq,
-        });
-        // The log drops lines under load, and this line must not be lost.
-        eprintln!("{line}");
-        if let Some(span) = traces::gateway_span(signed.event_bytes(), "socket", start_us) {
-            traces::end(span, now_us());
+        let bundle = Draft::sign(drafts, &self.key.signer.keys, &rules)?;
+        if bundle.received().len() > BUNDLE_BYTES_SAFE {
+            return Err(Failure::usage(
+                "the bundle has more than 128 KiB",
+                "send fewer events in one request",
+            ));
+        }
+        self.counter.advance_to(next_seq)?;
+        for signed in bundle.events() {
+            log_signed(signed, start_us);
         }
         Ok(bundle)
+    }
+}
+
+fn log_signed(signed: &SignedEvent, start_us: u64) {
+    let event = signed.event();
+    let line = json!({
+        "at": utc_from_ms(now_ms()),
+        "signed": signed.id().to_string(),
+        "type": event.r#type,
+        "tenant": event.tenant,
+        "subject": format!("{} {}", event.entity_kind, event.entity_value),
+        "stream": event.stream,
+        "seq": event.seq,
+    });
+    // The log drops lines under load, and this line must not be lost.
+    eprintln!("{line}");
+    if let Some(span) = traces::gateway_span(signed.event_bytes(), "socket", start_us) {
+        traces::end(span, now_us());
     }
 }
 

@@ -60,11 +60,6 @@ impl Counter {
         }
     }
 
-    /// Marks the next number as used. The mark is on disk when the function returns.
-    pub fn advance(&mut self) -> Result<(), Failure> {
-        self.advance_to(self.next_seq.saturating_add(1))
-    }
-
     /// Marks all numbers below `next_seq` as used. The mark is on disk when the function returns.
     pub fn advance_to(&mut self, next_seq: u64) -> Result<(), Failure> {
         let written = self.file.write_all_at(line(self.kid, self.stream, next_seq).as_bytes(), 0);

@@ -87,6 +87,10 @@ fn one() -> u32 {
 impl Draft {
     /// Reads an event file with one or more events, one after the other.
     pub fn all_from_json(bytes: &[u8]) -> Result<Vec<Self>, Failure> {
+        if bytes.trim_ascii_start().starts_with(b"[") {
+            let remedy = "write the events one after the other, without brackets and commas";
+            return Err(Failure::usage("the event file is a JSON array", remedy));
+        }
         let drafts =
             serde_json::Deserializer::from_slice(bytes).into_iter().collect::<Result<Vec<Self>, _>>();
         let drafts = drafts.map_err(|error| Self::invalid(&error))?;
@@ -193,6 +197,12 @@ fn marking(word: &str) -> Result<Tlp, Failure> {
 mod tests {
     use super::*;
     use serde_json::Value;
+
+    #[test]
+    fn array_of_events_is_refused_with_the_right_form() {
+        let failure = Draft::all_from_json(b" [{}, {}]").err().unwrap();
+        assert!(failure.remedy.unwrap().contains("one after the other"));
+    }
 
     #[test]
     fn event_files_are_read_as_the_python_kit_reads_them() {

@@ -3,10 +3,10 @@
 //! The thread checks submissions in groups, because batch verification of signatures is cheaper. A large
 //! group is split among several threads. Invalid items, and items that can no longer take effect ([`spent`]), are answered here and never reach the mempool.
 
-use std::panic::resume_unwind;
-use std::thread::{Builder, park_timeout, scope};
+use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
+use cybermesh_executor::parallel::map_parts;
 use cybermesh_mempool::{CheckError, CheckedItem};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::{Code, Refusal};
@@ -87,24 +87,9 @@ fn take_group(shared: &Shared, first: Submission) -> Vec<(Item, AdmissionReply)>
 /// Checks items on up to `threads` threads. The results have the order of the items.
 fn check_items(shared: &Shared, items: &[Item], threads: usize) -> Vec<Result<CheckedItem, CheckError>> {
     let bytes: usize = items.iter().map(|item| item.bytes().len()).sum();
-    let parts = (bytes / PART_BYTES_MIN).min(threads).max(1);
+    let parts = (bytes / PART_BYTES_MIN).min(threads);
     let (registry, reg) = (StateRegistry::new(shared), shared.certified_height());
-    let check = |part: &[Item]| registry.checker().check_items(part.to_vec(), reg);
-    let mut parts = items.chunks(items.len().div_ceil(parts).max(1));
-    let first = parts.next().unwrap_or_default();
-    scope(|scope| {
-        let others: Vec<_> =
-            parts.map(|part| (part, Builder::new().spawn_scoped(scope, move || check(part)))).collect();
-        let mut results = check(first);
-        for (part, thread) in others {
-            results.extend(match thread {
-                Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
-                // The system has no further thread to give.
-                Err(_) => check(part),
-            });
-        }
-        results
-    })
+    map_parts(parts, items, &|part| registry.checker().check_items(part.to_vec(), reg))
 }
 
 /// Returns the admissible items of a group, and answers the other submissions.

@@ -45,6 +45,10 @@ pub struct Node {
     pub genesis: Arc<TrustedGenesis>,
     pub producer: NamedSigner,
     pub payload: Arc<PayloadStore>,
+    /// The most items in a batch.
+    pub batch_items: usize,
+    /// The payload store gets only this many batches of a block.
+    pub stored_batches: usize,
     chain: Chain,
     members: Vec<Member>,
     committee: Committee,
@@ -125,6 +129,8 @@ impl Node {
             members,
             anchor,
             pinned: None,
+            batch_items: usize::MAX,
+            stored_batches: usize::MAX,
             store,
             certified,
             status,
@@ -158,6 +164,16 @@ impl Node {
             event
         };
         ItemKind::Event.item(bundle(&self.producer, &Vec::from_iter(seqs.map(event)))).unwrap()
+    }
+
+    /// Decides a block of 6 MB: 25 batches, each with a bundle of 4 large events.
+    pub fn decide_large(&mut self) -> Decision {
+        let enlarge = |event: &mut Event| {
+            event.payload = vec![b' '; 60_000].into();
+            event.content_sha256 = cybermesh_proto::hash::sha256(&[&event.payload]).as_bytes().to_vec();
+        };
+        self.batch_items = 1;
+        self.decide((0..25).map(|nth| self.bundle_with(4 * nth + 1..=4 * nth + 4, enlarge)).collect())
     }
 
     /// Returns a governance transaction signed by two of the three administrators.
@@ -202,7 +218,8 @@ impl Node {
 
     /// Decides and applies a block without certifying it.
     pub fn apply(&mut self, items: Vec<Item>) -> Decision {
-        let batches = self.batches(items);
+        let batches: Vec<_> =
+            items.chunks(self.batch_items).map(|items| self.batch(items.to_vec())).collect();
         let references: Vec<_> = batches.iter().map(reference).collect();
         let header = self.header(&references);
         let block = Block { header, qc: self.qc.clone(), batches: List::new(references.clone()).unwrap() };
@@ -211,6 +228,7 @@ impl Node {
             batches.iter().map(|batch| (batch.header.id(), encode_canonical(batch))).collect();
         let mut payloads: Vec<_> =
             bytes.iter().map(|(id, bytes)| Payload::Batch(block.header.height, *id, bytes)).collect();
+        payloads.truncate(self.stored_batches);
         let encoded = encode_canonical(&block);
         payloads.push(Payload::Block(block.header.height, id, &encoded));
         self.payload.put(&payloads).unwrap();
@@ -306,10 +324,7 @@ impl Node {
         QuorumSignatures::new((0..quorum(n)).map(signature).collect()).unwrap()
     }
 
-    fn batches(&self, items: Vec<Item>) -> Vec<Batch> {
-        if items.is_empty() {
-            return Vec::new();
-        }
+    fn batch(&self, items: Vec<Item>) -> Batch {
         let header = BatchHeader {
             chain: self.chain_id(),
             author: ValidatorIndex::default(),
@@ -322,7 +337,7 @@ impl Node {
         };
         let signer = &*self.members[0].signer;
         let signed = sign_statement(header.clone(), header.author, Scheme::Ed25519, signer).unwrap();
-        vec![Batch { header, signature: signed.signature, items: List::new(items).unwrap() }]
+        Batch { header, signature: signed.signature, items: List::new(items).unwrap() }
     }
 
     fn header(&self, batches: &[BatchRef]) -> Header {

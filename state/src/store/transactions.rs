@@ -110,22 +110,38 @@ impl StateReader {
         height: Height,
         load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
     ) -> Result<Vec<Transaction>, StateError> {
-        let key = keys::at(height);
         let entries = self.items(height)?;
         let mut transactions = Vec::with_capacity(entries.len());
-        for of_batch in entries.chunk_by(|entry, next| entry.batch == next.batch) {
-            let batch =
-                self.retained(Floor::Journal, height, || load_batch(&key, &of_batch[0].batch, &load))?;
-            let mut places = Vec::with_capacity(of_batch.len());
-            for item in batch.items.iter() {
-                places.extend((0..item.transaction_count()).map(|nth| (item, nth)));
-            }
-            for &entry in of_batch {
-                let place = places.get(entry.index_in_batch as usize);
-                let &(item, nth) = place.ok_or_else(|| ITEMS.damaged(&key, "no such item in its batch"))?;
-                let index = transactions.len() as u32;
-                transactions.push(Transaction { index, entry, item: item.clone(), nth });
-            }
+        while transactions.len() < entries.len() {
+            transactions.extend(self.batch_around(height, &entries, transactions.len(), &load)?);
+        }
+        Ok(transactions)
+    }
+
+    /// Returns the transactions of the one batch that contains transaction `index`. `entries` are those of the block.
+    pub fn batch_around(
+        &self,
+        height: Height,
+        entries: &[ItemEntry],
+        index: usize,
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
+    ) -> Result<Vec<Transaction>, StateError> {
+        let key = keys::at(height);
+        let reference = entries.get(index).ok_or_else(|| ITEMS.damaged(&key, "no such transaction"))?.batch;
+        let first =
+            entries[..index].iter().rposition(|entry| entry.batch != reference).map_or(0, |at| at + 1);
+        let batch = self.retained(Floor::Journal, height, || load_batch(&key, &reference, &load))?;
+        let mut places = Vec::new();
+        for item in batch.items.iter() {
+            places.extend((0..item.transaction_count()).map(|nth| (item, nth)));
+        }
+        let mut transactions = Vec::with_capacity(places.len());
+        for (&entry, index) in
+            entries[first..].iter().take_while(|entry| entry.batch == reference).zip(first..)
+        {
+            let place = places.get(entry.index_in_batch as usize);
+            let &(item, nth) = place.ok_or_else(|| ITEMS.damaged(&key, "no such item in its batch"))?;
+            transactions.push(Transaction { index: index as u32, entry, item: item.clone(), nth });
         }
         Ok(transactions)
     }

@@ -73,6 +73,8 @@ pub const TARGETS: [(Fault, &str, &str); Fault::ALL.len()] = [
     (Fault::SnapshotPartUnverified, "byz-snapshot-liar", "snapshots-equal-the-state"),
     (Fault::PruneIgnoresConsensus, "pruned-restarts", "no-honest-node-is-accused"),
     (Fault::SeqUsedAgain, "twins-drawn", "effects-happen-once"),
+    (Fault::PartlyUsedBundleSkipped, "bundles", "no-event-is-lost"),
+    (Fault::BundlesOfBatchUnverified, "byz-bundle-forger", "bundles-stay-whole"),
 ];
 
 /// The result of the search for one planted fault.

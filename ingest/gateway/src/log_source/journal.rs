@@ -5,14 +5,13 @@ use std::io::{self, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 
-use cybermesh_client::BATCH_EVENTS_MAX;
 use cybermesh_service::time::now_ms;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::lines::{Line, Log};
 use crate::StartAt;
-use crate::cursor::Position;
+use crate::cursor::{PLAN_EVENTS_MAX, Position};
 
 /// An entry has at most 128 KiB, twice an event, so the two queues of a batch's length take at most 64 MiB.
 const ENTRY_BYTES_MAX: u64 = 128 * 1024;
@@ -77,7 +76,7 @@ fn start(matches: &[String], bookmark: &Bookmark) -> io::Result<Process> {
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child = spawned.map_err(|error| io::Error::other(format!("cannot run journalctl: {error}")))?;
     let mut input = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
-    let (lines, output) = sync_channel(BATCH_EVENTS_MAX);
+    let (lines, output) = sync_channel(PLAN_EVENTS_MAX);
     std::thread::Builder::new().name("journalctl".into()).spawn(move || {
         while let Ok(Some(line)) = Line::read(&mut input, Position::default(), ENTRY_BYTES_MAX)
             && lines.send(line).is_ok()
@@ -100,7 +99,7 @@ impl Log for Journal {
             Some(process) => process,
             None => start(&self.matches, &self.bookmark)?,
         };
-        while self.unfinished.len() < BATCH_EVENTS_MAX {
+        while self.unfinished.len() < PLAN_EVENTS_MAX {
             let mut line = match process.output.try_recv() {
                 Ok(line) => line,
                 Err(TryRecvError::Empty) => break,

@@ -1,8 +1,8 @@
 //! Streams whole heights: the decision, the header, all outbound leaves and, on request, all items.
 //!
 //! A page has one proof and no Merkle paths, so the node builds no tree. A height that exceeds a page continues on the
-//! next page, for which the node reads the block again. A stream thus keeps only one page in memory, however large the
-//! block is.
+//! next page, for which the node decodes only the batches of that page. A stream thus keeps only one page in memory,
+//! however large the block is.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tonic::Status;
 use super::budget::Charge;
 use super::reads::{Cost, ReadPool};
 use crate::access::Rights;
-use crate::chain::{CertifiedView, ReadError, decode_stored, missing_data, outbound_leaf};
+use crate::chain::{BlockReader, CertifiedView, ReadError, decode_stored, missing_data};
 
 /// A page has at most 256 heights, so a stream that catches up delays the client's other streams only briefly.
 const HEIGHTS_MAX: usize = 256;
@@ -114,9 +114,10 @@ fn read_part(
     let Cursor { height, sent } = *cursor;
     let state = &view.engine.state;
     let missing = |what: &str| missing_data(format!("{what} of height {height}"));
-    let leaves = state.outbox(height)?;
     let decision = state.decision(height)?.ok_or_else(|| missing("the decision"))?;
-    if leaves.len() as u64 != decision.outbox.count.get() {
+    let mut reader = BlockReader::new(view, height, decision.time_us.get() / 1000)?;
+    let leaves = reader.leaf_count();
+    if leaves as u64 != decision.outbox.count.get() {
         return Err(missing("the outbound records"));
     }
     let mut part = pb::HeightPart::default();
@@ -128,15 +129,11 @@ fn read_part(
         }
         *bytes += part.encoded_len();
     }
-    let items = if with_items { view.transactions(height)? } else { view.items_for(height, &leaves)? };
-    let entries = leaves.len() + if with_items { items.len() } else { 0 };
+    let entries = leaves + if with_items { reader.transaction_count()? } else { 0 };
     for index in sent..entries {
-        let (list, entry) = match leaves.get(index) {
-            Some(leaf) => (
-                &mut part.leaves,
-                outbound_leaf(leaf, &items, decision.time_us.get() / 1000)?.encode_to_vec(),
-            ),
-            None => (&mut part.items, encode_canonical(&items[index - leaves.len()].leaf())),
+        let (list, entry) = match index.checked_sub(leaves) {
+            None => (&mut part.leaves, reader.leaf(index)?.0.encode_to_vec()),
+            Some(item) => (&mut part.items, encode_canonical(&reader.transaction(item)?.leaf())),
         };
         *bytes += entry.len() + FRAMING_BYTES;
         list.push(entry);

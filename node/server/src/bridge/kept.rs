@@ -12,7 +12,7 @@ use cybermesh_verify::{Partition, Topics};
 
 use super::positions::Positions;
 use super::spool::{Records, Spool};
-use crate::chain::{CertifiedView, ReadError};
+use crate::chain::{BlockReader, CertifiedView, ReadError};
 
 /// A response has at most 256 heights, so that it delays the pieces of snapshots only briefly.
 const RESPONSE_HEIGHTS_MAX: usize = 256;
@@ -117,17 +117,19 @@ impl Kept<'_> {
         Ok((before < self.view.certified.height && is_older(before)?).then(|| before.next()))
     }
 
-    /// Returns the records of the height with this commits record, or none if the node lacks them.
-    fn records(&self, commit: u64) -> Result<Records, ReadError> {
+    /// Returns the records of the height with this commits record, from index `skip` on, or none if the node lacks them.
+    /// The list may end once it has `bytes_max`.
+    fn records(&self, commit: u64, skip: usize, bytes_max: usize) -> Result<Records, ReadError> {
         if let Some(height) = self.spool.height_of(self.topics.commits(), commit)? {
-            return self.spool.first_records(height, usize::MAX);
+            return Ok(self.spool.first_records(height, usize::MAX)?.into_iter().skip(skip).collect());
         }
         let Some(height) = self.stored_height(commit)? else { return Ok(Vec::new()) };
         let (decision, decision_proof) = self.view.decision_proven_within_epoch(height)?;
-        let others = self.view.outbound(height, decision.time_us.get() / 1000)?;
-        let commit =
-            encode_canonical(&CommitsRecord { decision, decision_proof, heads: self.heads(height)? });
-        Ok([commit].into_iter().chain(others.into_iter().map(|proven| proven.record)).collect())
+        let mut reader = BlockReader::new(&self.view, height, decision.time_us.get() / 1000)?;
+        let others = reader.records(skip.saturating_sub(1), bytes_max, |_| true)?;
+        let commit = CommitsRecord { decision, decision_proof, heads: self.heads(height)? };
+        let commit = (skip == 0).then(|| encode_canonical(&commit));
+        Ok(commit.into_iter().chain(others.into_iter().map(|proven| proven.record)).collect())
     }
 
     /// Answers a peer with the heights after the commits record `kept_after`.
@@ -140,11 +142,14 @@ impl Kept<'_> {
         let mut bytes = 0;
         let mut skip = usize::try_from(request.skip.get()).unwrap_or(usize::MAX);
         for commit in (kept_after.saturating_add(1)..=request.commit.get()).rev().take(RESPONSE_HEIGHTS_MAX) {
-            let records = if bytes < RESPONSE_BYTES { self.records(commit)? } else { Vec::new() };
-            if records.len() <= skip {
+            if bytes >= RESPONSE_BYTES {
                 break;
             }
-            for record in records.into_iter().skip(std::mem::take(&mut skip)) {
+            let records = self.records(commit, std::mem::take(&mut skip), RESPONSE_BYTES - bytes)?;
+            if records.is_empty() {
+                break;
+            }
+            for record in records {
                 if bytes < RESPONSE_BYTES {
                     bytes += record.len();
                     page.push(Blob::truncated(record));

@@ -22,24 +22,27 @@ use cybermesh_verify::{Partition, Topics};
 use prost::Message as _;
 
 use super::spool::Spool;
-use crate::chain::{CertifiedView, ReadError, missing_data};
+use crate::chain::{BlockReader, CertifiedView, ReadError, missing_data};
 
 /// A page has at most 16 heights, so that the bridge's thread soon reads back again.
 const PAGE_HEIGHTS_MAX: usize = 16;
 /// A page takes no further height once it has 1 MiB.
 const PAGE_BYTES: usize = 1024 * 1024;
-/// A height continues on the next page after 16 MiB, a quarter of the largest reply. Each page rebuilds the height.
+/// A height continues on the next page after 16 MiB, a quarter of the largest reply.
 const HEIGHT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A page has at most 32 decisions, more than a bridge reads back in one fetch from a busy chain.
 const DECISIONS_MAX: usize = 32;
 /// The node keeps the samplers of 1,024 heights, as far as a bridge writes ahead of what it has read back.
 const SAMPLERS_MAX: usize = 1024;
 
-/// The sampler after each recent height. After a failed send, the bridge reads heights again, and their events must
-/// not count twice against the limit of traces.
+/// A height, and the number of its records on earlier pages. The commits record counts first.
+type Start = (Height, usize);
+
+/// The sampler after each recent part of a height. After a failed send, the bridge reads heights again, and their events
+/// must not count twice against the limit of traces.
 struct Samplers<S = Sampler> {
     fresh: S,
-    after: BTreeMap<Height, S>,
+    after: BTreeMap<Start, S>,
 }
 
 impl<S: Clone> Samplers<S> {
@@ -47,19 +50,32 @@ impl<S: Clone> Samplers<S> {
         Self { fresh, after: BTreeMap::new() }
     }
 
-    /// Returns a sampler for `height` that has counted only the heights below it.
-    fn at(&mut self, height: Height) -> &mut S {
-        drop(self.after.split_off(&height));
+    /// Returns a sampler that has counted only the records before `start`.
+    fn at(&mut self, start: Start) -> &mut S {
+        drop(self.after.split_off(&start));
         let sampler = self.after.values().next_back().unwrap_or(&self.fresh).clone();
         if self.after.len() >= SAMPLERS_MAX {
             self.after.pop_first();
         }
-        self.after.entry(height).or_insert(sampler)
+        self.after.entry(start).or_insert(sampler)
     }
 }
 
-/// The records of one height: the commits record, and each other record as its leaf and its encoding.
-type Proven = (CommitsRecord, Vec<(Leaf, Vec<u8>)>);
+/// The records of one height that fit into a page.
+struct Part {
+    commit: CommitsRecord,
+    /// The number of records on earlier pages, of which the commits record is the first.
+    skip: usize,
+    /// Each further record as its leaf and its encoding.
+    leaves: Vec<(Leaf, Vec<u8>)>,
+}
+
+impl Part {
+    fn is_cut(&self) -> bool {
+        let end = self.skip.saturating_sub(1).saturating_add(self.leaves.len());
+        (end as u64) < self.commit.decision.outbox.count.get()
+    }
+}
 
 /// The outbound records that this node keeps.
 pub(super) struct Outbox {
@@ -85,18 +101,14 @@ impl Outbox {
         let (mut from, mut bytes) = (Height::new(request.from_height), 0);
         while page.heights.len() < PAGE_HEIGHTS_MAX
             && bytes < PAGE_BYTES
-            && let Some(proven) = self.next_proven(view, from)?
+            && let Some(part) = self.next_part(view, from, &request)?
         {
-            let mut part = self.encode(proven);
-            if part.height == request.from_height {
-                let skip = usize::try_from(request.skip).unwrap_or(usize::MAX);
-                part.records.drain(..skip.min(part.records.len()));
-            }
-            let is_cut = cut_to(&mut part.records, HEIGHT_BYTES_MAX);
+            let is_cut = part.is_cut();
             if is_cut && !page.heights.is_empty() {
                 break;
             }
             page.continues = is_cut;
+            let part = self.encode(part);
             bytes += part.encoded_len();
             from = Height::new(part.height).next();
             page.heights.push(part);
@@ -105,41 +117,55 @@ impl Outbox {
     }
 
     /// Reads the first certified height at or above `from` that has records.
-    fn next_proven(&self, view: &CertifiedView, from: Height) -> Result<Option<Proven>, ReadError> {
+    fn next_part(
+        &self,
+        view: &CertifiedView,
+        from: Height,
+        request: &pb::OutboxRecordsRequest,
+    ) -> Result<Option<Part>, ReadError> {
         let state = &view.engine.state;
         if from > view.certified.height {
             return Ok(None);
         }
+        let requested = usize::try_from(request.skip).unwrap_or(usize::MAX);
+        let skip_at = |height: Height| if height.get() == request.from_height { requested } else { 0 };
         if let Some(height) = self.spool.next_height(from) {
             // The spool drops a height once Kafka has it.
-            let (commit, records) = self.spool.records(height)?.ok_or_else(|| pruned(height))?;
+            let (commit, mut records) = self.spool.records(height)?.ok_or_else(|| pruned(height))?;
+            let skip = skip_at(height);
+            records.drain(..skip.saturating_sub(1).min(records.len()));
+            cut_to(&mut records, HEIGHT_BYTES_MAX);
             let with_leaf = |bytes: Vec<u8>| {
                 let leaf = record_from_bytes(&bytes).ok().and_then(|record| record.leaf);
                 Ok((leaf.ok_or_else(|| missing_data(format!("a spooled record of height {height}")))?, bytes))
             };
-            return Ok(Some((commit, records.into_iter().map(with_leaf).collect::<Result<_, ReadError>>()?)));
+            let leaves = records.into_iter().map(with_leaf).collect::<Result<_, ReadError>>()?;
+            return Ok(Some(Part { commit, skip, leaves }));
         }
         let found = state.outbox_from(from.max(state.oldest().next()))?;
         let Some(height) = found.filter(|height| *height <= view.certified.height) else { return Ok(None) };
         let (decision, decision_proof) = view.decision_proven_within_epoch(height)?;
-        let records = view.outbound(height, decision.time_us.get() / 1000)?;
+        let skip = skip_at(height);
+        let mut reader = BlockReader::new(view, height, decision.time_us.get() / 1000)?;
+        let records = reader.records(skip.saturating_sub(1), HEIGHT_BYTES_MAX, |_| true)?;
         let commit = CommitsRecord { decision, decision_proof, heads: state.heads(height)? };
-        Ok(Some((commit, records.into_iter().map(|proven| (proven.leaf, proven.record)).collect())))
+        let leaves = records.into_iter().map(|proven| (proven.leaf, proven.record)).collect();
+        Ok(Some(Part { commit, skip, leaves }))
     }
 
-    fn encode(&self, (commit, leaves): Proven) -> pb::OutboxHeight {
+    fn encode(&self, Part { commit, skip, leaves }: Part) -> pb::OutboxHeight {
         let decision = &commit.decision;
         let traces = self.samplers.as_ref().map(|samplers| {
             let mut samplers = samplers.lock().unwrap_or_else(PoisonError::into_inner);
-            samplers.at(decision.height).sample_records(decision, leaves.iter().map(|(leaf, _)| leaf))
+            samplers.at((decision.height, skip)).sample_records(decision, leaves.iter().map(|(leaf, _)| leaf))
         });
         let mut traces = traces.into_iter().flatten();
-        let mut records = vec![pb::OutboxRecord {
+        let mut records = Vec::from_iter((skip == 0).then(|| pb::OutboxRecord {
             topic: self.topics.commits().topic.into(),
             seq: outbound::commits(&commit.heads),
             value: encode_canonical(&commit),
             ..pb::OutboxRecord::default()
-        }];
+        }));
         records.extend(leaves.into_iter().map(|(leaf, value)| pb::OutboxRecord {
             topic: self.topics.index_of(&leaf.topic).map_or(u32::MAX, u32::from),
             partition: leaf.partition,
@@ -232,15 +258,14 @@ impl Outbox {
     }
 }
 
-/// Drops the records after the one that reaches `bytes_max`, and returns whether there were any.
-fn cut_to(records: &mut Vec<pb::OutboxRecord>, bytes_max: usize) -> bool {
-    let (all, mut bytes) = (records.len(), 0);
+/// Drops the records after the one that reaches `bytes_max`.
+fn cut_to(records: &mut Vec<Vec<u8>>, bytes_max: usize) {
+    let mut bytes = 0;
     records.retain(|record| {
         let fits = bytes < bytes_max;
-        bytes += record.encoded_len();
+        bytes += record.len();
         fits
     });
-    records.len() < all
 }
 
 /// Returns the last height above `floor` and up to `newest` that passes the test, or else `floor`.
@@ -316,20 +341,20 @@ mod tests {
     #[test]
     fn rebuilt_height_is_counted_once() {
         let mut samplers = Samplers::new(Vec::new());
-        for height in [1, 2, 4, 2, 4, 4] {
-            samplers.at(Height::new(height)).push(height);
+        for (height, skip) in [(1, 0), (2, 0), (4, 0), (2, 0), (4, 0), (4, 9), (4, 9)] {
+            samplers.at((Height::new(height), skip)).push((height, skip));
         }
-        assert_eq!(*samplers.at(Height::new(5)), [1, 2, 4]);
+        assert_eq!(*samplers.at((Height::new(5), 0)), [(1, 0), (2, 0), (4, 0), (4, 9)]);
     }
 
     #[test]
     fn large_height_is_cut_after_the_record_that_reaches_the_limit() {
-        let record = pb::OutboxRecord { value: vec![0; 98], ..pb::OutboxRecord::default() };
         let kept = |bytes_max| {
-            let mut records = vec![record.clone(); 3];
-            (cut_to(&mut records, bytes_max), records.len())
+            let mut records = vec![vec![0; 100]; 3];
+            cut_to(&mut records, bytes_max);
+            records.len()
         };
-        assert_eq!([1, 100, 101, 201].map(kept), [(true, 1), (true, 1), (true, 2), (false, 3)]);
+        assert_eq!([1, 100, 101, 201].map(kept), [1, 1, 2, 3]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use cybermesh_service::time::utc_from_ms;
 use cybermesh_state::StateError;
 use cybermesh_state::store::Version;
 
-pub(crate) use outbound::{ProvenRecord, outbound_leaf};
+pub(crate) use outbound::{BlockReader, ProvenRecord};
 
 /// A view of the stores at the height that was the newest certified height when the view was created.
 pub(crate) struct CertifiedView {

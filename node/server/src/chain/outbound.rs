@@ -1,5 +1,8 @@
 //! Rebuilds the outbound records of a block with their proofs. Kafka and the HTTP streams receive the same
 //! bytes.
+//!
+//! The records of a block can be many times larger than the block, because a dead letter repeats its bundle's
+//! signatures. A [`BlockReader`] therefore builds only the requested records, and decodes only their batches.
 
 use cybermesh_executor::applied::{OutboundBody, OutboundRow};
 use cybermesh_proto::Height;
@@ -7,7 +10,7 @@ use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::outbox_leaf_hash;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_state::StateError;
-use cybermesh_state::store::{OutboxLeaf, Transaction};
+use cybermesh_state::store::{ItemEntry, OutboxLeaf, Transaction};
 use prost::Message as _;
 
 use super::{CertifiedView, ReadError, missing_data, path_bytes};
@@ -20,69 +23,107 @@ pub(crate) struct ProvenRecord {
     pub(crate) leaf: Leaf,
     /// The encoded record, including its inclusion proof.
     pub(crate) record: Vec<u8>,
-    /// The index in the block of the item from which the record derives, if any.
-    pub(crate) item: Option<u32>,
+    /// The transaction from which the record derives, if any.
+    pub(crate) item: Option<Transaction>,
 }
 
-impl CertifiedView {
-    /// Returns the outbound records of a block in order.
-    pub(crate) fn outbound(
-        &self,
+/// The outbound leaves and the transactions of one block. The leaves follow the order of their transactions, so a read
+/// in order decodes each batch once.
+pub(crate) struct BlockReader<'a> {
+    view: &'a CertifiedView,
+    height: Height,
+    decided_at_ms: u64,
+    leaves: Vec<OutboxLeaf>,
+    /// The entries of the transactions, which the first use reads.
+    entries: Vec<ItemEntry>,
+    /// The transactions of the batch that was used last.
+    batch: Vec<Transaction>,
+}
+
+impl<'a> BlockReader<'a> {
+    pub(crate) fn new(
+        view: &'a CertifiedView,
         height: Height,
         decided_at_ms: u64,
-    ) -> Result<Vec<ProvenRecord>, ReadError> {
-        Ok(self.outbound_with_items(height, decided_at_ms, |_| true)?.0)
+    ) -> Result<Self, ReadError> {
+        let leaves = view.engine.state.outbox(height)?;
+        Ok(Self { view, height, decided_at_ms, leaves, entries: Vec::new(), batch: Vec::new() })
     }
 
-    /// Returns the wanted outbound records, and also the block's items if any record derives from an item.
-    pub(crate) fn outbound_with_items(
-        &self,
-        height: Height,
-        decided_at_ms: u64,
-        is_wanted: impl Fn(&OutboundRow) -> bool,
-    ) -> Result<(Vec<ProvenRecord>, Vec<Transaction>), ReadError> {
-        let leaves = self.engine.state.outbox(height)?;
-        let hashes: Vec<_> = leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
-        let tree = BlockTree::of_hashes(&hashes);
-        let items = self.items_for(height, &leaves)?;
-        let mut records = Vec::new();
-        for (index, stored) in leaves.iter().enumerate().filter(|(_, stored)| is_wanted(&stored.row)) {
-            let row = &stored.row;
-            let missing = || missing_data(format!("outbound leaf {index} of height {height}"));
-            let leaf = Some(outbound_leaf(stored, &items, decided_at_ms)?);
-            let path = path_bytes(&tree.path(index).ok_or_else(missing)?);
-            let proven = ControlRecord { leaf, height: height.get(), index: index as u64, path };
-            let record = proven.encode_to_vec();
-            let leaf = proven.leaf.ok_or_else(missing)?;
-            let item = if let OutboundBody::Item { index, .. } = row.body { Some(index) } else { None };
-            records.push(ProvenRecord { topic: row.topic, leaf, record, item });
+    pub(crate) const fn leaf_count(&self) -> usize {
+        self.leaves.len()
+    }
+
+    pub(crate) fn transaction_count(&mut self) -> Result<usize, ReadError> {
+        if self.entries.is_empty() {
+            self.entries = self.view.engine.state.items(self.height)?;
         }
-        Ok((records, items))
+        Ok(self.entries.len())
     }
 
-    /// Returns the items of a block if any of its outbound leaves derives from an item.
-    pub(crate) fn items_for(
-        &self,
-        height: Height,
-        leaves: &[OutboxLeaf],
-    ) -> Result<Vec<Transaction>, ReadError> {
-        let needs_items = leaves.iter().any(|leaf| matches!(leaf.row.body, OutboundBody::Item { .. }));
-        if needs_items { self.transactions(height) } else { Ok(Vec::new()) }
+    pub(crate) fn transaction(&mut self, index: usize) -> Result<Transaction, ReadError> {
+        let find =
+            |batch: &[Transaction]| batch.get(index.checked_sub(batch.first()?.index as usize)?).cloned();
+        if let Some(found) = find(&self.batch) {
+            return Ok(found);
+        }
+        self.transaction_count()?;
+        let view = self.view;
+        self.batch = view
+            .engine
+            .state
+            .batch_around(self.height, &self.entries, index, |batch| view.load(&batch.id))?;
+        find(&self.batch).ok_or_else(|| missing_data(format!("item {index} of height {}", self.height)))
+    }
+
+    /// Returns the leaf at an index below [`Self::leaf_count`], and the transaction from which it derives.
+    pub(crate) fn leaf(&mut self, index: usize) -> Result<(Leaf, Option<Transaction>), ReadError> {
+        let item = match self.leaves[index].row.body {
+            OutboundBody::Item { index, .. } => Some(self.transaction(index as usize)?),
+            OutboundBody::Inline(_) => None,
+        };
+        Ok((outbound_leaf(&self.leaves[index], item.as_ref(), self.decided_at_ms)?, item))
+    }
+
+    /// Returns the wanted records from index `first` on, up to the record that reaches `bytes_max`.
+    pub(crate) fn records(
+        &mut self,
+        first: usize,
+        bytes_max: usize,
+        is_wanted: impl Fn(&OutboundRow) -> bool,
+    ) -> Result<Vec<ProvenRecord>, ReadError> {
+        let hashes: Vec<_> = self.leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
+        let (tree, height) = (BlockTree::of_hashes(&hashes), self.height);
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for index in first..self.leaves.len() {
+            if bytes >= bytes_max || !is_wanted(&self.leaves[index].row) {
+                continue;
+            }
+            let missing = || missing_data(format!("outbound leaf {index} of height {height}"));
+            let (leaf, item) = self.leaf(index)?;
+            let path = path_bytes(&tree.path(index).ok_or_else(missing)?);
+            let proven = ControlRecord { leaf: Some(leaf), height: height.get(), index: index as u64, path };
+            let record = proven.encode_to_vec();
+            bytes += record.len();
+            let leaf = proven.leaf.ok_or_else(missing)?;
+            records.push(ProvenRecord { topic: self.leaves[index].row.topic, leaf, record, item });
+        }
+        Ok(records)
     }
 }
 
-/// Returns an outbound leaf, checked against its stored hash. `items` are the transactions of its block.
-pub(crate) fn outbound_leaf(
+/// Returns an outbound leaf, checked against its stored hash.
+fn outbound_leaf(
     stored: &OutboxLeaf,
-    items: &[Transaction],
+    item: Option<&Transaction>,
     decided_at_ms: u64,
 ) -> Result<Leaf, ReadError> {
     let row = &stored.row;
     let leaf = match &row.body {
         OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).ok(),
-        OutboundBody::Item { index, .. } => items
-            .get(*index as usize)
-            .and_then(|item| row.leaf(item.event().as_deref()?, item.entry.outcome, decided_at_ms)),
+        OutboundBody::Item { .. } => {
+            item.and_then(|item| row.leaf(item.event().as_deref()?, item.entry.outcome, decided_at_ms))
+        }
     };
     let hash = leaf.as_ref().and_then(|leaf| outbox_leaf_hash(leaf).ok());
     leaf.filter(|_| hash == Some(row.leaf_hash)).ok_or_else(|| {
@@ -105,7 +146,7 @@ mod tests {
             let body = OutboundBody::Inline(stored.encode_to_vec());
             let leaf_hash = outbox_leaf_hash(&leaf).unwrap();
             let row = OutboundRow { topic: 1, partition: 0, seq: 1, leaf_hash, body };
-            outbound_leaf(&OutboxLeaf { height: Height::new(1), position: 0, row }, &[], 0)
+            outbound_leaf(&OutboxLeaf { height: Height::new(1), position: 0, row }, None, 0)
         };
         assert_eq!(read(&leaf).unwrap(), leaf);
         let forged = read(&Leaf { value: vec![8], ..leaf.clone() });

@@ -172,7 +172,7 @@ impl CertifiedView {
 
     /// Loads a batch. A missing batch is not corruption, because payload may be pruned before the journal
     /// that refers to it.
-    fn load(&self, id: &cybermesh_proto::BatchId) -> Result<Option<Vec<u8>>, StateError> {
+    pub(super) fn load(&self, id: &cybermesh_proto::BatchId) -> Result<Option<Vec<u8>>, StateError> {
         let found = self.engine.payload.batch(id)?;
         found
             .map(Some)

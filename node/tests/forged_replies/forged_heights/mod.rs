@@ -7,7 +7,6 @@ use std::time::Duration;
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, Endpoint, HeightSource, ProvenHeight, Source as _, SourceError};
 use cybermesh_proto::Height;
-use cybermesh_proto::hash::sha256;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, pending};
 use prost::Message as _;
@@ -64,20 +63,28 @@ async fn source_reads_across_epochs_and_then_follows_the_chain() {
 #[tokio::test(flavor = "multi_thread")]
 async fn height_larger_than_a_message_arrives_whole() {
     let mut node = Node::new();
-    let large = |seq| {
-        node.event_with(seq, |event| {
-            event.payload = vec![b' '; 60_000].into();
-            event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
-        })
-    };
-    let items: Vec<_> = (1..=60).map(large).collect();
-    node.decide(items);
+    node.decide_large();
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     for with_items in [false, true] {
         let height = read(&mut source(&node, &[&honest], with_items), 1).await.unwrap().remove(0);
-        assert_eq!(height.leaves.iter().filter(|leaf| leaf.event.len() > 60_000).count(), 60);
-        assert_eq!(height.contents.map(|contents| contents.items.len()), with_items.then_some(60));
+        assert_eq!(height.leaves.iter().filter(|leaf| leaf.event.len() > 60_000).count(), 100);
+        assert_eq!(height.contents.map(|contents| contents.items.len()), with_items.then_some(100));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn page_needs_only_its_own_batches() {
+    let mut node = Node::new();
+    node.stored_batches = 24;
+    node.decide_large();
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    let mut client = pb::node_client::NodeClient::new(Channels::default().open(&honest).await.unwrap());
+    let request = pb::HeightsRequest { from_height: 1, items: true, since_ms: 0 };
+    let mut pages = client.heights(request).await.unwrap().into_inner();
+    for _ in 0..2 {
+        assert!(pages.message().await.unwrap().unwrap().encoded_len() >= cybermesh_api::HEIGHTS_PAGE_BYTES);
+    }
+    assert!(pages.message().await.is_err(), "the third page needs the lost batch");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -25,7 +25,7 @@ use crate::access::Rights;
 use crate::api::reads::{ClientView, Cost};
 use crate::api::visibility::Audience;
 use crate::api::{items, needs};
-use crate::chain::ReadError;
+use crate::chain::{BlockReader, ReadError};
 
 /// The query parameters of an outcome lookup.
 #[derive(Deserialize, IntoParams)]
@@ -175,7 +175,8 @@ pub(super) async fn event(
 /// that its streams would carry.
 fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<Vec<EventRecord>, ReadError> {
     let time_ms = view.engine.state.time_of(position.height)?.get() / 1000;
-    let (records, items) = view.outbound_with_items(position.height, time_ms, |row| match row.body {
+    let mut reader = BlockReader::new(view, position.height, time_ms)?;
+    let records = reader.records(0, usize::MAX, |row| match row.body {
         OutboundBody::Item { index, .. } => index == position.index,
         OutboundBody::Inline(_) => row.topic == Topic::Policy as u16,
     })?;
@@ -187,14 +188,13 @@ fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<
         let leaf = &sent.leaf;
         let is_caused = match topic {
             Topic::Policy => PolicyRule::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
-            _ => sent.item == Some(position.index),
+            _ => sent.item.is_some(),
         };
-        let item = sent.item.and_then(|index| items.get(index as usize));
         if is_caused
             && needs::of_topic(topic)
                 .iter()
                 .all(|(permission, label)| view.checked.grants.allow(*permission, *label))
-            && view.sees(&Audience::of_record(topic, &leaf.value, item))
+            && view.sees(&Audience::of_record(topic, &leaf.value, sent.item.as_ref()))
         {
             let record = base64(&sent.record);
             found.push(EventRecord {

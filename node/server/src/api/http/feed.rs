@@ -1,7 +1,7 @@
 //! Renders the decision and records of each height as JSON once, and caches them for all event streams.
 //!
-//! The cache evicts the least recently used height, but never the highest height or the height just read. A
-//! stream that has read a height from the stores pins it until it is sent, if the memory budget allows.
+//! A large height has several pages. The cache evicts the least recently used page, but never the highest page or the
+//! page just read. A stream that has read a page from the stores pins it until it is sent, if the memory budget allows.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,6 +10,7 @@ use cybermesh_executor::chain::Topic;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_service::problem::Problem;
+use cybermesh_state::ItemPosition;
 use cybermesh_state::store::Transaction;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
@@ -20,14 +21,23 @@ use crate::api::budget::{Account, Charge};
 use crate::api::reads::{Cost, ReadPool};
 use crate::api::search::filter::normalize_subject;
 use crate::api::visibility::Audience;
-use crate::chain::{CertifiedView, ProvenRecord, ReadError, decode_stored, missing_data};
+use crate::chain::{BlockReader, CertifiedView, ProvenRecord, ReadError, decode_stored, missing_data};
 
 /// The cache keeps 64 MiB of JSON, so streams at the tip of the chain share one read per height.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A page ends with the record that reaches 4 MiB. Its JSON is about three times as large.
+const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// A stream counts as replaying history if it is more than 64 heights behind, which is 1.5 s under full load.
 const LIVE_HEIGHTS: u64 = 64;
 /// The topic whose records describe events.
 pub(super) const EVENTS: &str = "control.events.v1";
+
+/// Consecutive entries of one height. The first page begins with the decision.
+pub(super) struct FeedPage {
+    pub(super) entries: Vec<FeedEntry>,
+    /// The index of the first record of the next page, unless the height ends here.
+    pub(super) next: Option<u32>,
+}
 
 /// A decision or an outbound record, rendered for streaming.
 pub(super) struct FeedEntry {
@@ -92,57 +102,54 @@ impl Feed {
         Self { reads, cache: Cache::default(), replay: tokio::sync::Mutex::new(()) }
     }
 
-    /// Returns the entries of a certified height.
+    /// Returns the page of a certified height that begins at this record.
     pub(super) async fn at(
         &self,
         rights: &Rights,
-        height: Height,
+        start: ItemPosition,
         cursor: &mut FeedCursor,
-    ) -> Result<Arc<[FeedEntry]>, Problem> {
-        let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(height.get());
+    ) -> Result<Arc<FeedPage>, Problem> {
+        let behind = self.reads.engine.certified.borrow().height.get().saturating_sub(start.height.get());
         let is_replay = behind > LIVE_HEIGHTS;
         // A client has one place in the queue of replays, however many streams it opens.
         let _turn = if is_replay { Some(self.reads.turn(rights, Cost::Block).await?) } else { None };
         let read = async {
             let _guard = if is_replay { Some(self.replay.lock().await) } else { None };
-            Ok(self.reads.run_for_all(rights, Cost::Block, move |view| read_entries(view, height)).await?)
+            Ok(self.reads.run_for_all(rights, Cost::Block, move |view| read_page(view, start)).await?)
         };
-        self.cache.get(height, cursor, read).await
+        self.cache.get(start, cursor, read).await
     }
 }
 
-fn read_entries(view: &CertifiedView, height: Height) -> Result<Vec<FeedEntry>, ReadError> {
+fn read_page(view: &CertifiedView, start: ItemPosition) -> Result<FeedPage, ReadError> {
+    let height = start.height;
     let proven = view.proven(height)?;
     let decision: Decision = decode_stored(&proven.decision)?;
-    let data = FeedData::new(
-        &json!({ "decision": views::decision(&decision) }),
-        "proof",
-        &json!(views::proof(&proven)),
-    );
-    let mut entries =
-        vec![FeedEntry { index: None, topic: String::new(), event: None, audience: Audience::CHAIN, data }];
+    let mut entries = Vec::new();
+    if start.index == 0 {
+        let fields = json!({ "decision": views::decision(&decision) });
+        let data = FeedData::new(&fields, "proof", &json!(views::proof(&proven)));
+        let audience = Audience::CHAIN;
+        entries.push(FeedEntry { index: None, topic: String::new(), event: None, audience, data });
+    }
     let time_ms = decision.time_us.get() / 1000;
-    let (sent, items) = view.outbound_with_items(height, time_ms, |_| true)?;
-    if sent.len() as u64 != decision.outbox.count.get() {
+    let mut reader = BlockReader::new(view, height, time_ms)?;
+    if reader.leaf_count() as u64 != decision.outbox.count.get() {
         return Err(missing_data(format!("the outbound records of height {height}")));
     }
-    for (index, sent) in (0..).zip(sent) {
-        let item = sent.item.and_then(|position| items.get(position as usize));
+    let mut index = start.index;
+    for sent in reader.records(index as usize, PAGE_BYTES, |_| true)? {
         let topic = Topic::ALL.into_iter().find(|topic| *topic as u16 == sent.topic);
         let topic =
             topic.ok_or_else(|| missing_data(format!("the topic of record {index} of height {height}")))?;
-        entries.push(record(height, time_ms, index, (topic, &sent), item));
+        entries.push(record(height, time_ms, index, topic, &sent));
+        index += 1;
     }
-    Ok(entries)
+    Ok(FeedPage { entries, next: ((index as usize) < reader.leaf_count()).then_some(index) })
 }
 
-fn record(
-    height: Height,
-    time_ms: u64,
-    index: u32,
-    (topic, sent): (Topic, &ProvenRecord),
-    item: Option<&Transaction>,
-) -> FeedEntry {
+fn record(height: Height, time_ms: u64, index: u32, topic: Topic, sent: &ProvenRecord) -> FeedEntry {
+    let item = sent.item.as_ref();
     let leaf = &sent.leaf;
     let event = if topic == Topic::Events { item.and_then(filter_fields) } else { None };
     // The fields derive from the leaf alone, so they have the audience of the leaf.
@@ -163,54 +170,52 @@ fn filter_fields(item: &Transaction) -> Option<FilterFields> {
     Some(FilterFields { r#type, kind, value, correlation: trace.correlation_id, user: trace.user, severity })
 }
 
-type Entries = Arc<[FeedEntry]>;
-
 #[derive(Default)]
 pub(super) struct Cache(Mutex<CacheState>);
 
 #[derive(Default)]
 struct CacheState {
-    heights: BTreeMap<Height, CachedHeight>,
+    pages: BTreeMap<ItemPosition, CachedPage>,
     bytes: usize,
     /// A logical clock that advances with each lookup.
     clock: u64,
 }
 
 #[derive(Default)]
-struct CachedHeight {
-    entries: Arc<OnceCell<Entries>>,
+struct CachedPage {
+    page: Arc<OnceCell<Arc<FeedPage>>>,
     bytes: usize,
     used: u64,
 }
 
-/// The height that one stream has pinned, and the account charged for it.
+/// The page that one stream has pinned, and the account charged for it.
 pub(super) struct FeedCursor {
     pub(super) account: Arc<Account>,
-    pub(super) pinned: Option<(Height, Entries, Charge)>,
+    pub(super) pinned: Option<(ItemPosition, Arc<FeedPage>, Charge)>,
 }
 
 impl Cache {
-    /// Returns the entries of a height. `read` runs only if neither the cursor nor the cache has them.
+    /// Returns a page. `read` runs only if neither the cursor nor the cache has it.
     pub(super) async fn get(
         &self,
-        height: Height,
+        start: ItemPosition,
         cursor: &mut FeedCursor,
-        read: impl Future<Output = Result<Vec<FeedEntry>, Problem>>,
-    ) -> Result<Entries, Problem> {
-        if let Some((pinned, entries, _)) = &cursor.pinned
-            && *pinned == height
+        read: impl Future<Output = Result<FeedPage, Problem>>,
+    ) -> Result<Arc<FeedPage>, Problem> {
+        if let Some((pinned, page, _)) = &cursor.pinned
+            && *pinned == start
         {
-            return Ok(Arc::clone(entries));
+            return Ok(Arc::clone(page));
         }
-        let cell = Arc::clone(&self.lock().touch(height).entries);
+        let cell = Arc::clone(&self.lock().touch(start).page);
         let fill = async {
-            let entries: Entries = read.await?.into();
-            let bytes = entries.iter().map(|one| one.data.text.len()).sum();
-            self.lock().insert(height, &cell, bytes);
+            let page = Arc::new(read.await?);
+            let bytes = page.entries.iter().map(|one| one.data.text.len()).sum();
+            self.lock().insert(start, &cell, bytes);
             if cursor.account.can_spare(bytes) {
-                cursor.pinned = Some((height, Arc::clone(&entries), cursor.account.charge(bytes)));
+                cursor.pinned = Some((start, Arc::clone(&page), cursor.account.charge(bytes)));
             }
-            Ok(entries)
+            Ok(page)
         };
         cell.get_or_try_init(|| fill).await.cloned()
     }
@@ -221,25 +226,25 @@ impl Cache {
 }
 
 impl CacheState {
-    fn touch(&mut self, height: Height) -> &mut CachedHeight {
+    fn touch(&mut self, start: ItemPosition) -> &mut CachedPage {
         self.clock = self.clock.saturating_add(1);
-        let entry = self.heights.entry(height).or_default();
+        let entry = self.pages.entry(start).or_default();
         entry.used = self.clock;
         entry
     }
 
-    /// Adds a height that was just read, and evicts other heights while the cache is over its limit.
-    fn insert(&mut self, height: Height, entries: &Arc<OnceCell<Entries>>, bytes: usize) {
-        let entry = self.touch(height);
+    /// Adds a page that was just read, and evicts other pages while the cache is over its limit.
+    fn insert(&mut self, start: ItemPosition, page: &Arc<OnceCell<Arc<FeedPage>>>, bytes: usize) {
+        let entry = self.touch(start);
         // The entry may have been dropped during the read.
-        entry.entries = Arc::clone(entries);
+        entry.page = Arc::clone(page);
         let before = std::mem::replace(&mut entry.bytes, bytes);
         self.bytes = self.bytes.saturating_sub(before).saturating_add(bytes);
         while self.bytes > CACHE_BYTES_MAX {
-            let others = self.heights.iter().rev().skip(1).filter(|(other, _)| **other != height);
+            let others = self.pages.iter().rev().skip(1).filter(|(other, _)| **other != start);
             let Some((&unused, entry)) = others.min_by_key(|(_, entry)| entry.used) else { break };
             self.bytes = self.bytes.saturating_sub(entry.bytes);
-            self.heights.remove(&unused);
+            self.pages.remove(&unused);
         }
     }
 }
@@ -267,18 +272,17 @@ mod tests {
                 let read = async {
                     reads.push(*height);
                     let data = FeedData { text: " ".repeat(*mib << 20), proof_at: 0 };
-                    Ok(vec![FeedEntry {
-                        index: None,
-                        topic: String::new(),
-                        event: None,
-                        audience: Audience::CHAIN,
-                        data,
-                    }])
+                    let audience = Audience::CHAIN;
+                    let entry = FeedEntry { index: None, topic: String::new(), event: None, audience, data };
+                    Ok(FeedPage { entries: vec![entry], next: None })
                 };
-                cache.get(Height::new(*height), cursor, read).await.unwrap();
+                cache
+                    .get(ItemPosition { height: Height::new(*height), index: 0 }, cursor, read)
+                    .await
+                    .unwrap();
             }
         }
         assert_eq!(reads, [9, 1, 2, 3]);
-        assert_eq!(cache.lock().heights.len(), 2);
+        assert_eq!(cache.lock().pages.len(), 2);
     }
 }

@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout};
 use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
-use super::feed::{EVENTS, FeedCursor, FeedEntry};
+use super::feed::{EVENTS, FeedCursor, FeedEntry, FeedPage};
 use super::search::time_ms;
 use crate::access::{Grants, Rights};
 use crate::api::budget::Account;
@@ -272,6 +272,7 @@ async fn open(
         params,
         name,
         next,
+        page_start: 0,
         certified,
         shutdown,
         sent: None,
@@ -321,6 +322,8 @@ struct Subscription {
     params: StreamQuery,
     name: &'static str,
     next: ItemPosition,
+    /// The first record of the page that the stream reads. A stream enters each height at its first page.
+    page_start: u32,
     certified: watch::Receiver<CertifiedHead>,
     shutdown: watch::Receiver<bool>,
     /// The time at which the previous chunk was passed to the connection.
@@ -353,11 +356,12 @@ impl Subscription {
             let newest = self.certified.borrow_and_update().height;
             while self.next.height <= newest && text.len() < self.chunk_bytes() && Instant::now() < until {
                 match self.read().await {
-                    Ok((entries, grants)) if !self.write(&entries, &grants, &mut text) => return Some(text),
-                    Ok(_) => self.cursor.pinned = None,
+                    Ok((page, grants)) if !self.write(&page.entries, &grants, &mut text) => {
+                        return Some(text);
+                    }
+                    Ok((page, _)) => self.leave(&page),
                     Err(problem) => return Some(text + &self.fail(&problem)),
                 }
-                self.next = ItemPosition { height: self.next.height.next(), index: 0 };
                 // A cached height needs no wait, so a replay would otherwise keep the thread until its end.
                 if self.next.height <= newest {
                     tokio::task::yield_now().await;
@@ -382,10 +386,22 @@ impl Subscription {
         }
     }
 
-    /// Returns the entries of the next height, and grants that are at least as new.
-    async fn read(&mut self) -> Result<(Arc<[FeedEntry]>, Grants), Problem> {
-        let entries = self.app.feed.at(&self.rights, self.next.height, &mut self.cursor).await?;
-        Ok((entries, self.rights.check().await?.grants))
+    /// Returns the next page, and grants that are at least as new.
+    async fn read(&mut self) -> Result<(Arc<FeedPage>, Grants), Problem> {
+        let start = ItemPosition { height: self.next.height, index: self.page_start };
+        let page = self.app.feed.at(&self.rights, start, &mut self.cursor).await?;
+        Ok((page, self.rights.check().await?.grants))
+    }
+
+    /// Moves beyond a page. A stream of decisions needs only the first page of a height.
+    fn leave(&mut self, page: &FeedPage) {
+        self.cursor.pinned = None;
+        (self.page_start, self.next) = match page.next {
+            Some(start) if self.params.topic.is_some() => {
+                (start, ItemPosition { index: self.next.index.max(start), ..self.next })
+            }
+            _ => (0, ItemPosition { height: self.next.height.next(), index: 0 }),
+        };
     }
 
     fn fail(&mut self, problem: &Problem) -> String {
@@ -419,13 +435,13 @@ impl Subscription {
         if self.cursor.account.can_spare(CHUNK_BYTES) { CHUNK_BYTES } else { LOW_MEMORY_CHUNK_BYTES }
     }
 
-    /// Appends the matching entries of a height to `text`. The function returns false if the chunk fills up
-    /// before the height is complete.
+    /// Appends the matching entries of a page to `text`. The function returns false if the chunk fills up
+    /// before the page is complete.
     fn write(&mut self, entries: &[FeedEntry], grants: &Grants, text: &mut String) -> bool {
         let height = self.next.height;
         let name = self.name;
         let limit = self.chunk_bytes();
-        for entry in entries.iter().skip(self.next.index as usize) {
+        for entry in entries.iter().skip(self.next.index.saturating_sub(self.page_start) as usize) {
             let index = entry.index.unwrap_or(0);
             if index < self.next.index || !self.params.matches(entry) || !entry.audience.includes(grants) {
                 continue;
