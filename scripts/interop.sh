@@ -51,6 +51,15 @@ for level in 44 65 87; do
         expect 6 "altered, refused by Python" in_python verify-event "altered-$by.bin" --key "$level.key.pub"
     done
 done
+mkdir tokens && echo "directories.tokendir = $work/tokens" >softhsm2.conf
+export SOFTHSM2_CONF=$work/softhsm2.conf
+expect 0 'a token of SoftHSM' softhsm2-util --init-token --free --label test --pin "$(cat passphrase)" --so-pin officer
+expect 0 'a key moved into it by Rust' in_rust keys move 87.key \
+    --pkcs11 'pkcs11:token=test;object=87?module-path=/usr/lib/softhsm/libsofthsm2.so'
+expect 0 'an event signed by Rust with the token' in_rust event sign event.json --key 87.key --out token.bin
+expect 0 'accepted by Python' in_python verify-event token.bin --key 87.key.pub
+in_python sign-event --key 87.key --passphrase-file passphrase --event event.json --out none.bin 2>refusal
+expect 0 'the key in the token, refused by Python' grep -q key.token refusal
 expect 6 'another producer, refused by Rust' in_rust event verify python-44.bin --key 65.key.pub
 expect 6 'another producer, refused by Python' in_python verify-event rust-44.bin --key 65.key.pub
 

@@ -73,6 +73,8 @@ missing_packages() {
     if [ "$need" = install ] && rocksdb_published >/dev/null; then have patchelf || echo patchelf; fi
     "$all" || return 0
     have git || echo git
+    have age || echo age
+    have softhsm2-util || echo softhsm2
     have python3 || echo python3
     can_venv || echo python3-venv
     if [ "$need" = forward ]; then

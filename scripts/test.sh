@@ -21,6 +21,7 @@ step kit-qsl "$PY" tests/conformance/qsl_test.py
 step mutants "$PY" tests/conformance/run_mutants.py
 step kit-kafka "$PY" tests/kit/kafka_test.py
 step kit-cluster "$PY" tests/kit/cluster_test.py "$BINARIES"
+step kit-encryption "$PY" tests/kit/encryption_test.py "$BINARIES"
 step kit-readme "$PY" tests/kit/readme_test.py "$BINARIES"
 if go version >/dev/null 2>&1; then
     # Go's cache of results does not notice a change of the vectors, which are outside the module.
@@ -42,6 +43,7 @@ tail -n 1 "$log_dir/kit-qsl.log"
 tail -n 1 "$log_dir/mutants.log"
 tail -n 1 "$log_dir/kit-kafka.log"
 tail -n 1 "$log_dir/kit-cluster.log"
+tail -n 1 "$log_dir/kit-encryption.log"
 tail -n 1 "$log_dir/kit-readme.log"
 tail -n 1 "$log_dir/effects.log"
 tail -n 1 "$log_dir/conditions.log"

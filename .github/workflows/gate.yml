@@ -22,7 +22,8 @@ jobs:
       image: debian:13
       options: --privileged --init
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make
+      # Without Go, the tests of the Go kit would not run. Go fetches the version that go.mod names.
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make golang-go
       - uses: actions/checkout@v4
         with:
           persist-credentials: false

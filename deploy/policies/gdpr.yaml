@@ -19,22 +19,29 @@ policy:
         ["consent", "contract", "legal_obligation", "vital_interests", "public_task", "legitimate_interests"]
       action: deny
       message: Personal data needs the label lawful_basis, such as legitimate_interests
-    # `cybermesh policy show` tells how much personal data arrives unencrypted.
-    - name: unencrypted
-      condition: event.labels.pii == "true" && !event.encrypted
-      action: count
+    # Titles, labels and subjects are never encrypted, so they must contain pseudonyms only.
+    - name: encrypted
+      condition: event.labels.pii == "true"
+      require: event.encrypted
+      action: deny
+      message: Personal data needs an encrypted payload
   tests:
     - name: a key outside the group is denied
-      event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true", lawful_basis: contract}}
+      event:
+        type: Login.Fail.v1
+        entity_kind: user
+        entity_value: u-17
+        labels: {pii: "true", lawful_basis: contract}
+        encrypted: true
       expect: deny
     - name: a missing basis is denied
       groups: [data_processor]
-      event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true"}}
+      event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true"}, encrypted: true}
       expect: deny
-    - name: unencrypted data is counted
+    - name: unencrypted data is denied
       groups: [data_processor]
       event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true", lawful_basis: contract}}
-      expect: count
+      expect: deny
     - name: encrypted data passes
       groups: [data_processor]
       event:

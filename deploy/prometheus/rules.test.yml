@@ -29,6 +29,29 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
             exp_annotations: {summary: "node-1: the node will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
+  - name: two missed backups raise a warning, and the next backup of any machine ends it
+    interval: 5m
+    input_series:
+      - {series: 'cybermesh_backup_timestamp_seconds{instance="a"}', values: 0x200}
+      - {series: 'cybermesh_backup_timestamp_seconds{instance="b"}', values: 0x179 54000x20}
+    alert_rule_test:
+      - {eval_time: 13h55m, alertname: BackupTooOld, exp_alerts: []}
+      - eval_time: 14h5m
+        alertname: BackupTooOld
+        exp_alerts: &backup
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "the newest backup is more than 14 hours old, or no backup is reported", runbook: docs/operating/runbooks.md#backuptooold}
+      - {eval_time: 15h5m, alertname: BackupTooOld, exp_alerts: []}
+  - name: a cluster that has never reported a backup raises no warning
+    alert_rule_test:
+      - {eval_time: 2h, alertname: BackupTooOld, exp_alerts: []}
+  - name: a report of backups that ends raises a warning after an hour
+    interval: 5m
+    input_series:
+      - {series: 'cybermesh_backup_timestamp_seconds{instance="a"}', values: 0 0 stale}
+    alert_rule_test:
+      - {eval_time: 65m, alertname: BackupTooOld, exp_alerts: []}
+      - {eval_time: 75m, alertname: BackupTooOld, exp_alerts: *backup}
   - name: each limit of the disk has its alert
     interval: 1m
     input_series:
@@ -199,6 +222,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
             exp_annotations: {summary: "node-1: the stores have 0 MiB, which exceeds storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
+  - name: a reader in its last period warns until it has more
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_readers_ending{node="node-1"}', values: 0 0 1 1 0 0}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: ReaderKeysEnding, exp_alerts: []}
+      - eval_time: 3m
+        alertname: ReaderKeysEnding
+        exp_alerts:
+          - exp_labels: {severity: warning, node: node-1}
+            exp_annotations: {summary: "node-1: readers have at most one period left; readers: 1", runbook: docs/operating/runbooks.md#readerkeysending}
+      - {eval_time: 5m, alertname: ReaderKeysEnding, exp_alerts: []}
   - name: a delayed sink warns, and a stopped sink raises only the critical alert
     interval: 1m
     input_series:
@@ -237,3 +272,24 @@ tests:
       - {eval_time: 20m, alertname: ForwardDeadLetters, exp_alerts: []}
       - {eval_time: 31m, alertname: ForwardDeadLetters, exp_alerts: *refused}
       - {eval_time: 50m, alertname: ForwardDeadLetters, exp_alerts: []}
+  - name: a source of the gateway waits, and the store of persons fills
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_gateway_waiting{source="auth.log", needs="reader_key"}', values: 1 0x10}
+      - {series: 'cybermesh_gateway_waiting{source="auth.log", needs="person_store"}', values: 0 1x4 0x5}
+      - {series: 'cybermesh_gateway_unstored_total{source="auth.log"}', values: 1x29 2x30}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: GatewayWaiting, exp_alerts: []}
+      - eval_time: 3m
+        alertname: GatewayWaiting
+        exp_alerts:
+          - exp_labels: {severity: critical, source: auth.log, needs: person_store}
+            exp_annotations: {summary: "the source auth.log sends nothing, because it lacks its person_store", runbook: docs/operating/runbooks.md#gatewaywaiting}
+      - {eval_time: 8m, alertname: GatewayWaiting, exp_alerts: []}
+      - eval_time: 1m
+        alertname: PersonStoreFull
+        exp_alerts: &unstored
+          - exp_labels: {severity: warning, source: auth.log}
+            exp_annotations: {summary: "the store of persons is full, so events of auth.log lose their payloads", runbook: docs/operating/runbooks.md#personstorefull}
+      - {eval_time: 20m, alertname: PersonStoreFull, exp_alerts: []}
+      - {eval_time: 31m, alertname: PersonStoreFull, exp_alerts: *unstored}

@@ -93,6 +93,28 @@ groups:
         expr: increase(cybermesh_forward_dead_letters_total[15m]) > 0 or (cybermesh_forward_dead_letters_total > 0 unless cybermesh_forward_dead_letters_total offset 15m)
         labels: {severity: warning}
         annotations: {summary: "records of the sink {{ $labels.sink }} became dead letters", runbook: docs/operating/runbooks.md#forwarddeadletters}
+  # This alert needs a node exporter that reads the file backup.prom of deploy/cybermesh-backup.
+  - name: cybermesh-backup
+    rules:
+      - alert: BackupTooOld
+        # A missing metric counts only where it has existed, so a cluster without the script stays silent.
+        expr: time() - max(cybermesh_backup_timestamp_seconds) > 13 * 3600 or (absent(cybermesh_backup_timestamp_seconds) and count(last_over_time(cybermesh_backup_timestamp_seconds[14d])))
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "the newest backup is more than 14 hours old, or no backup is reported", runbook: docs/operating/runbooks.md#backuptooold}
+  # These alerts need a scrape job for the address of `cybermesh gateway --metrics`.
+  - name: cybermesh-gateway
+    rules:
+      - alert: GatewayWaiting
+        expr: cybermesh_gateway_waiting == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "the source {{ $labels.source }} sends nothing, because it lacks its {{ $labels.needs }}", runbook: docs/operating/runbooks.md#gatewaywaiting}
+      - alert: PersonStoreFull
+        # The counter begins to exist with its first name, which `increase` does not count.
+        expr: increase(cybermesh_gateway_unstored_total[15m]) > 0 or (cybermesh_gateway_unstored_total > 0 unless cybermesh_gateway_unstored_total offset 15m)
+        labels: {severity: warning}
+        annotations: {summary: "the store of persons is full, so events of {{ $labels.source }} lose their payloads", runbook: docs/operating/runbooks.md#personstorefull}
   # Each node also evaluates these alerts itself, and shows them in /v1/health and `cybermesh doctor`.
   - name: cybermesh-checks
     rules:
@@ -222,6 +244,11 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: agents are stale or unreachable, and may lack new rules; agents: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#agentssilent}
+      - alert: ReaderKeysEnding
+        expr: cybermesh_readers_ending > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: readers have at most one period left; readers: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#readerkeysending}
       - alert: EventsDropped
         expr: (max by (node) (cybermesh_storage_kept_seconds{window="events"}) < cybermesh:events_kept_seconds:max15d / 2) / 3600
         for: 0s

@@ -4,7 +4,7 @@
 //! The order of the checks determines the outcome code. See `docs/reference/effects.md`, sections 1 and 2.
 
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::event_type::{is_exempt, is_reserved};
+use cybermesh_proto::event_type::{is_evidence, is_exempt, is_reserved};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::planted::{Fault, planted};
@@ -231,7 +231,7 @@ fn kind_of(event_type: &str) -> EventKind {
         "Rule.Approve.v1" => EventKind::Request(Request::Approve),
         "Rule.Lift.v1" => EventKind::Request(Request::Lift),
         other if is_reserved(other) || Role::of_event(other) == Role::Agent => EventKind::Unknown,
-        other if other.starts_with("Evidence.") => EventKind::Evidence,
+        other if is_evidence(other) => EventKind::Evidence,
         _ => EventKind::Finding,
     }
 }

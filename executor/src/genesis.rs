@@ -89,7 +89,7 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
 
 /// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
 /// number that the executor reads.
-const UNCHANGED: [Space; 26] = [
+const UNCHANGED: [Space; 27] = [
     Space::Parameters,
     Space::KeyLists,
     Space::Conduct,
@@ -116,6 +116,7 @@ const UNCHANGED: [Space; 26] = [
     Space::Usage,
     Space::Proposals,
     Space::Review,
+    Space::Readers,
 ];
 
 /// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`

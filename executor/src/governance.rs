@@ -18,7 +18,7 @@ use crate::policy::Policy;
 use crate::registry::{self, Candidate};
 use crate::rows::{KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
 use crate::view::ViewError;
-use crate::{access, agent, members, policy_change};
+use crate::{access, agent, members, policy_change, reader};
 
 /// The longest validity of a transaction, in heights. The state stores the transaction's id for that long to
 /// detect replays.
@@ -114,6 +114,7 @@ fn apply_action(
         Some(Action::SetPolicy(change)) => {
             ("set_policy", policy_change::set(ctx, change, signed.id(), &transaction.reason)?)
         }
+        Some(Action::SetReader(change)) => ("set_reader", reader::set(ctx, change)?),
         // The decoder refuses a transaction without an action.
         None => ("none", Some(Code::ExecutorFault)),
     })
@@ -138,6 +139,7 @@ fn audited_changes<'a>(
         Some(Action::SetPolicy(change)) => Vec::from_iter(
             decode_canonical(&change.policy).map(|policy: Policy| (action, policy.id.to_string())),
         ),
+        Some(Action::SetReader(reader)) => vec![(action, format!("{}/{}", reader.tenant, reader.name))],
         _ => vec![(action, String::new())],
     }
 }

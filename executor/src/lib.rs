@@ -64,7 +64,7 @@
 //! | `request`, `proposal`, `due` | operators' requests, proposed rules and the limits of automatic ones, expiry |
 //! | [`policy`], [`condition`], [`counter`], [`in_force`] | compiled policies, and those that apply to a tenant |
 //! | `policy_effect`, `policy_change`, [`replay`] | policies and quotas for one event, their change, and trials in memory |
-//! | `governance`, [`registry`], `members`, `access` | changes of keys, administrators, validators and rights |
+//! | `governance`, [`registry`], `members`, `access`, `reader` | changes of keys, administrators, validators, rights and readers |
 //! | [`agent`], [`reachability`], [`coverage`] | tickets and agents, their silence, and which rules they enforce |
 //! | [`redrive`] | retries of rejected events |
 //! | [`log_report`] | the reports of validators about their own audit logs |
@@ -118,6 +118,7 @@ mod proposal;
 pub mod protected;
 mod published;
 pub mod reachability;
+mod reader;
 pub mod redrive;
 pub mod registry;
 pub mod replay;

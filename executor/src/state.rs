@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_proto::reader::Reader;
 use cybermesh_proto::wire::{Wire, encode_canonical};
 
 use crate::parallel;
@@ -110,6 +111,7 @@ state! {
     usage: Usage,
     proposals: Proposal,
     review: Review,
+    readers: Reader,
 }
 
 impl State<'_> {

@@ -117,6 +117,12 @@ impl DlqEntry {
         self.queue != REJECTED_TOPIC && !INBOUND_DLQ_TOPICS.contains(&self.queue.as_str())
     }
 
+    /// Returns whether a gateway has left the record out, as it does for a source that encrypts.
+    pub fn lacks_record(&self) -> bool {
+        let has_headers = matches!(&self.source, Source::Record { record, .. } if !record.headers.is_empty());
+        self.is_of_gateway() && self.content().is_empty() && !has_headers
+    }
+
     /// Returns the original bytes.
     pub fn content(&self) -> &[u8] {
         match &self.source {

@@ -9,7 +9,9 @@ use crate::common::instant_node::{InstantNode, TIMEOUT};
 use crate::proxy;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
-use cybermesh_gateway::{DenyRules, Gateway, GatewaySigner, Settings, Source, StreamProgress, UnsignedEvent};
+use cybermesh_gateway::{
+    BatchKeys, DenyRules, Gateway, GatewaySigner, Settings, Source, StreamProgress, UnsignedEvent,
+};
 use cybermesh_ingest::kafka::{
     Connection, EmbeddedBroker, InboundConsumer, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
 };
@@ -78,6 +80,10 @@ struct QueryRecorder(bool);
 impl GatewaySigner for QueryRecorder {
     fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
         Ok((Kid(Digest::ZERO), Arc::default()))
+    }
+
+    fn keys(&self, _source: &Source, _names: &[String]) -> Option<BatchKeys> {
+        Some(BatchKeys::default())
     }
 
     fn sign(&mut self, _source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {

@@ -72,7 +72,7 @@ fn table_of_roles() -> Table {
 
 fn of_tenant(number: usize) -> Grant {
     let tenant = Text::new(&format!("tenant-{number}")).unwrap();
-    Grant { tenant, ..Grant::unlimited(Text::new("reader").unwrap()) }
+    Grant { tenant, ..Grant::unlimited(Text::new("viewer").unwrap()) }
 }
 
 /// Measures the path from the text of an API key to the deciding grant, which is the principal's last one.

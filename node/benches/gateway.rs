@@ -14,8 +14,7 @@ use std::time::Instant;
 
 // The library brings the program's allocator.
 use cybermesh as _;
-use cybermesh_client::UnsignedEvent;
-use cybermesh_gateway::{Mapping, Settings};
+use cybermesh_gateway::{BatchKeys, Mapping, Settings, ShortOptions};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::{Digest, Kid};
 
@@ -32,8 +31,13 @@ const DNS: &str = r#""dns":{"version":2,"type":"answer","id":4711,"flags":"8180"
 
 fn main() {
     let home = ["192.168.0.0/16".parse().unwrap()];
-    let settings =
-        Settings::from_presets("cybermesh", "acme", &home, None, &[("suricata", "eve.json")]).unwrap();
+    let settings = Settings::from_presets(
+        "cybermesh",
+        "acme",
+        &ShortOptions { home_networks: &home, ..ShortOptions::default() },
+        &[("suricata", "eve.json")],
+    )
+    .unwrap();
     println!("alerts   bytes/line   µs/line   lines/s");
     for percent in [100, 18] {
         let lines: Vec<_> = (0..LINES).map(|number| line(number, number % 100 < percent)).collect();
@@ -51,7 +55,11 @@ fn seconds(mapping: &Mapping, lines: &[String], expected_events: usize) -> f64 {
         let record = Record { value: Some(line.clone().into_bytes()), time_ms: NOW_MS, ..Record::default() };
         for fields in mapping.events(&record).unwrap() {
             events += 1;
-            black_box(UnsignedEvent::new(fields, Kid(Digest::ZERO), 0, events as u64).unwrap());
+            black_box(
+                BatchKeys::default()
+                    .number(fields, (Kid(Digest::ZERO), 0, events as u64), |_| Ok(()))
+                    .unwrap(),
+            );
         }
     }
     assert_eq!(events, expected_events, "each alert gives one event");

@@ -17,6 +17,7 @@ const TEMPLATES = [
   'cybermesh dlq stats',
   'cybermesh doctor --home {home}',
   'cybermesh quota show',
+  'cybermesh reader extend --help',
   'cybermesh rule list --proposed',
   'cybermesh keys certificate --help',
   'cybermesh peers list',

@@ -121,7 +121,7 @@ function content(event) {
   const text = (/** @type {string | null | undefined} */ value) => (value ? isolated(value) : null);
   const signed = event.enforcement;
   const payload = event.payload_text?.slice(0, PAYLOAD_CHARS_MAX);
-  const size = event.payload_bytes ? `${plural(event.payload_bytes, 'byte')}${event.encrypted ? ', encrypted' : ''}` : null;
+  const size = event.payload_bytes ? `${plural(event.payload_bytes, 'byte')}${event.reader ? `, encrypted for ${event.reader}` : ''}` : null;
   const lines = payload?.split('\n').map((line) => h('div', {}, isolated(line)));
   const labels = Object.entries(event.labels ?? {}).map(([name, value]) => h('div', {}, `${name}: `, isolated(value)));
   return card('Content', facts([

@@ -109,6 +109,7 @@
  * @property {string} [payload] The payload in base64, in a list of the node.
  * @property {number} [payload_bytes]
  * @property {boolean} [encrypted]
+ * @property {string|null} [reader] The reader for which the payload is encrypted.
  * @property {string[]} [algorithms] The producer's signatures, such as `Ed25519` and `ML-DSA-65`.
  * @property {string} [title]
  * @property {Record<string, string>} [labels]

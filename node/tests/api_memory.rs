@@ -68,7 +68,7 @@ async fn unread_decisions_of_one_principal_add_up_across_its_connections() {
     for _ in 0..300 {
         node.decide(Vec::new());
     }
-    let key = node.register_key("flood", vec![grant("reader", "acme")]);
+    let key = node.register_key("flood", vec![grant("viewer", "acme")]);
     attack(&node, Some(&key), 5, "Decisions", framed(&pb::DecisionsRequest { from_height: 1, since_ms: 0 }))
         .await;
 }

@@ -70,7 +70,7 @@ async fn only_clients_of_the_authority_are_served() {
         Client::connect(&Channels::new(tls).unwrap(), &endpoint, chain).await
     };
     assert!(ask(Some(&ours)).await.err().unwrap().is_denial(), "a certificate alone gives no right");
-    let grants = vec![(&Grant::unlimited(Text::new("reader").unwrap())).into()];
+    let grants = vec![(&Grant::unlimited(Text::new("viewer").unwrap())).into()];
     let principal = SetPrincipal { name: "cert:ours".into(), grants, ..SetPrincipal::default() };
     let decision = node.decide(vec![node.governance_item(test_node::rights::set_principal(principal))]);
     let mut client = ask(Some(&ours)).await.unwrap();

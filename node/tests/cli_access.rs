@@ -216,7 +216,7 @@ fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
     cluster.exits(4, "status --token-file third.token");
     cluster.denied("authz check key:det --permission chain", "authn.deny.api_key");
 
-    cluster.change("authz grant key:det --role reader --tenant acme");
+    cluster.change("authz grant key:det --role viewer --tenant acme");
     for option in ["--overlap", "--keep-only third.token"] {
         cluster.exits(2, &format!("auth renew det {option} {TWO_KEYS}"));
     }
@@ -246,7 +246,7 @@ fn certificate_is_revoked_and_renewed_at_once(cluster: &Cluster) {
     cluster.ok(&format!("auth revoke cert:bob {ONE_KEY}"));
     cluster.denied(&with("bob", "auth verify"), "authn.deny.principal_revoked");
 
-    cluster.change("auth register alice --ca administrators/ca.key --role reader --tenant acme");
+    cluster.change("auth register alice --ca administrators/ca.key --role viewer --tenant acme");
     cluster.ok(&with("alice", "validators list"));
     cluster.ok(&format!("auth revoke cert:alice {ONE_KEY}"));
     cluster.denied(&with("alice", "validators list"), "authn.deny.principal_revoked");
@@ -283,18 +283,18 @@ fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
 }
 
 fn too_few_keys_write_a_proposal_that_can_become_stale(cluster: &Cluster) {
-    for role in ["reader", "analyst"] {
+    for role in ["viewer", "analyst"] {
         let line =
             format!("authz grant user:corp/dana --role {role} --tenant acme --proposal {role}.gov {ONE_KEY}");
         assert_eq!(cluster.ok(&line)["agreement"], "1 of 2 required signatures");
         cluster.ok(&format!("gov sign {role}.gov --key administrators/admin-3.key"));
     }
     cluster.denied("authz check user:corp/dana --permission chain", "authz.deny.permission");
-    cluster.ok("gov submit reader.gov");
+    cluster.ok("gov submit viewer.gov");
     cluster.exits(1, "gov submit analyst.gov");
     let list = cluster.ok("auth list");
     let dana = list["principals"].as_array().unwrap().iter().find(|row| row["principal"] == "user:corp/dana");
-    assert_eq!(dana.unwrap()["grants"], "reader of tenant acme, clearance 0", "{list}");
+    assert_eq!(dana.unwrap()["grants"], "viewer of tenant acme, clearance 0", "{list}");
 }
 
 fn mistakes_change_nothing(cluster: &Cluster) {
@@ -303,12 +303,12 @@ fn mistakes_change_nothing(cluster: &Cluster) {
     for (exit, line) in [
         (2, "auth register firewall --role agent --tenant acme"),
         (5, "auth register new --role raeder --tenant acme"),
-        (2, "auth register new --role reader --tenant acme --out new.token --key other.key"),
-        (5, "auth register new --ca missing.key --role reader --tenant acme"),
+        (2, "auth register new --role viewer --tenant acme --out new.token --key other.key"),
+        (5, "auth register new --ca missing.key --role viewer --tenant acme"),
         (2, "auth renew cert:alice"),
         (5, "auth revoke key:firewal"),
-        (5, "authz grant key:firewal --role reader --tenant acme"),
-        (2, "authz role create reader --permissions chain"),
+        (5, "authz grant key:firewal --role viewer --tenant acme"),
+        (2, "authz role create viewer --permissions chain"),
     ] {
         cluster.exits(exit, &format!("{line} {TWO_KEYS}"));
     }
@@ -341,14 +341,14 @@ grants:
         json!(["chain", "events"])
     );
     cluster.denied("authz check user:corp/dana --permission chain", "authz.deny.permission");
-    cluster.change("authz role create watcher --inherits reader --replace");
+    cluster.change("authz role create watcher --inherits viewer --replace");
     cluster.ok("authz check group:corp/soc --permission rules --tenant acme");
 }
 
 fn suspension_outranks_groups_and_later_grants(cluster: &Cluster) {
     let check = "authz check user:corp/eve --group group:corp/soc --permission events";
     cluster.change("auth suspend user:corp/eve cert:alice");
-    fs::write(cluster.path("eve.yaml"), "grants: {'user:corp/eve': [{role: reader, tenant: acme}]}").unwrap();
+    fs::write(cluster.path("eve.yaml"), "grants: {'user:corp/eve': [{role: viewer, tenant: acme}]}").unwrap();
     cluster.change("authz apply eve.yaml");
     cluster.denied(check, "authn.deny.principal_revoked");
     cluster.exits(2, "auth renew alice --ca administrators/ca.key --out alice-3");

@@ -211,7 +211,7 @@ async fn lists_of_rules_and_transactions_go_beyond_one_page() {
     let mut node = Node::new();
     let finding = |seq| node.event_with(seq, |event| event.entity_value = format!("11.0.0.{seq}"));
     node.decide((1..=COUNT).map(finding).collect());
-    let reader = |number| principal(&format!("cert:reader-{number}"), vec![grant("reader", "acme")]);
+    let reader = |number| principal(&format!("cert:viewer-{number}"), vec![grant("viewer", "acme")]);
     node.govern((0..COUNT).map(reader).collect());
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let folder = folder(&endpoint.grpc, node.chain_id());

@@ -2,14 +2,19 @@
 
 mod agent_faults;
 mod agents;
+mod backups;
 mod dead_letters;
+mod encryption;
 mod four_commands;
 mod gateway_http;
 mod gateway_policies;
+mod gateway_secrets;
 mod monitoring;
+mod person_commands;
 mod proposals;
 mod questions;
 mod security_metrics;
+mod tokens;
 mod walkthrough;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -353,6 +358,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
         "{doctor_output}"
     );
     security_metrics::count_an_attack(&dev);
+    security_metrics::count_the_periods_of_a_reader(&dev);
     let report = dev.ask(&[&["debug", "report", "--out", "-"][..], &node].concat());
     let metrics = report["metrics"].as_array().unwrap();
     let measured = |name: &str| metrics.iter().any(|line| line.as_str().unwrap().starts_with(name));
@@ -368,8 +374,9 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     .concat();
     let words = queries.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
     let names = words.filter(|word| word.starts_with("cybermesh_") || word.starts_with("process_"));
-    // The forwarder's own tests cover its metrics.
-    let names = names.filter(|name| !name.starts_with("cybermesh_forward_"));
+    // The tests of the other programs cover their metrics.
+    let others = ["cybermesh_forward_", "cybermesh_gateway_", "cybermesh_backup_"];
+    let names = names.filter(|name| !others.iter().any(|prefix| name.starts_with(prefix)));
     let unknown: Vec<_> =
         names.filter(|name| !measured(&format!("{name} ")) && !measured(&format!("{name}{{"))).collect();
     assert!(unknown.is_empty(), "the node does not export {unknown:?}");

@@ -92,6 +92,11 @@ mod pages {
     }
 
     #[test]
+    fn guide_encrypts_payloads() {
+        follow("docs/guides/encryption.md");
+    }
+
+    #[test]
     fn guide_audits() {
         follow("docs/guides/audit.md");
     }

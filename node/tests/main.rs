@@ -35,3 +35,4 @@ mod presets;
 mod saved_records;
 mod snapshots;
 mod test_node;
+mod tokens;

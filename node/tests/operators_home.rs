@@ -302,6 +302,32 @@ fn doctor_reports_failed_checks_with_remedies() {
 }
 
 #[test]
+fn required_encryption_stops_the_start_and_fails_doctor_on_a_plain_device() {
+    let workspace = Workspace::new();
+    // This part is not encrypted, even if the machine's disk is.
+    std::os::unix::fs::symlink("/dev/null", workspace.home(1).join("data/spool")).unwrap();
+    let state = |variables: &[(&str, &str)]| {
+        let output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], variables);
+        let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let row =
+            answer["checks"].as_array().unwrap().iter().find(|row| row["check"] == "encryption").unwrap();
+        assert!(row["seen"].as_str().unwrap().ends_with("without dm-crypt"), "{row}");
+        row["state"].clone()
+    };
+    let required = ("CYBERMESH_STORAGE__REQUIRE_ENCRYPTION", "true");
+    assert_eq!(state(&[]), "ok");
+    assert_eq!(state(&[required]), "FAILED");
+    let ports = ["CYBERMESH_API__LISTEN", "CYBERMESH_HTTP__LISTEN", "CYBERMESH_ADMIN__LISTEN"];
+    let addresses = ["127.0.0.1:27301", "127.0.0.1:27302", "127.0.0.1:27303"];
+    let variables: Vec<_> = ports.into_iter().zip(addresses).chain([required]).collect();
+    for command in [&["start", "--with-parent"][..], &["snapshot", "load", "-"]] {
+        let (_, error, _) = workspace.fails(&[command, &["--home", "cluster/node-1"]].concat(), &variables);
+        assert_eq!(error, "storage.require_encryption is set, but not met");
+    }
+    assert!(!workspace.home(1).join("data/state").exists());
+}
+
+#[test]
 fn doctor_warns_if_clients_get_a_role_by_their_address_and_init_gives_them_none() {
     let workspace = Workspace::new();
     workspace.json(&["init", "--dir", "net", "--open-keys", "--port", "1"]);
@@ -312,7 +338,7 @@ fn doctor_warns_if_clients_get_a_role_by_their_address_and_init_gives_them_none(
             .clone()
     };
     assert_eq!(state(&[]), "ok");
-    assert_eq!(state(&[("CYBERMESH_ACCESS__LOCAL_ROLE", "reader")]), "warning");
+    assert_eq!(state(&[("CYBERMESH_ACCESS__LOCAL_ROLE", "viewer")]), "warning");
     let token = fs::metadata(workspace.folder.path().join("net/client.token")).unwrap();
     assert_eq!(token.permissions().mode() & 0o777, 0o600);
 }

@@ -78,7 +78,7 @@ pub const FIRST_ROLES: [(&str, &[Permission]); 8] = {
         ("bridge", &[Chain, Bridge]),
         ("operator", &[Chain, Events, Rules, Submit, Node]),
         ("producer", &[Chain, Submit]),
-        ("reader", &[Chain, Events, Rules]),
+        ("viewer", &[Chain, Events, Rules]),
     ]
 };
 

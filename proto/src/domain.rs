@@ -49,6 +49,8 @@ domains! {
     NONCE = "cybermesh/nonce/v1";
     /// Signature of a custodian of evidence.
     CUSTODY = "cybermesh/custody/v1";
+    /// The context to which an encrypted payload is bound.
+    PAYLOAD = "cybermesh/payload/v1";
     /// Hash that identifies a key list (kid).
     KID = "cybermesh/kid/v1";
     /// Hash that identifies a chain.

@@ -32,6 +32,15 @@ pub const AGENT_ENROL: &str = "Agent.Enrol.v1";
 /// The type of an agent's acknowledgement.
 pub const AGENT_ENFORCED: &str = "Agent.Enforced.v1";
 
+/// The type of the event that records the erasure of a person. Its subject is the person's pseudonym.
+pub const PERSON_ERASE: &str = "Person.Erase.v1";
+
+/// Returns whether events of this type are only recorded and published, and change no score and no subject.
+#[must_use]
+pub fn is_evidence(event_type: &str) -> bool {
+    event_type.starts_with("Evidence.") || event_type == PERSON_ERASE
+}
+
 /// Returns whether a type has a reserved prefix.
 #[must_use]
 pub fn is_reserved(event_type: &str) -> bool {

@@ -18,6 +18,7 @@
 //! | [`event`], [`message`] | events, bundles and other protobuf messages |
 //! | [`consensus`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
 //! | [`access`], [`scope`] | principals, permissions and grants; the paths that rules bind |
+//! | [`reader`] | the public keys for which producers encrypt payloads |
 //! | [`genesis`] | the root of trust |
 //! | [`merkle`], [`receipt`], [`commits`], [`state_proof`], [`state_range`] | trees and proofs |
 //! | [`snapshot`] | the state of one height in verifiable pieces |
@@ -54,6 +55,7 @@ pub mod network;
 pub mod pae;
 pub mod peer;
 pub mod planted;
+pub mod reader;
 pub mod receipt;
 mod refusal;
 pub mod scope;
@@ -63,7 +65,7 @@ pub mod state_range;
 pub mod wire;
 
 /// The version of all rules and bytes that replicas and verifiers must have in common. The genesis of a chain names it.
-pub const PROTOCOL_VERSION: u32 = 15;
+pub const PROTOCOL_VERSION: u32 = 16;
 
 pub use code::{Class, Code};
 pub use hash::Digest;

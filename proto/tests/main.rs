@@ -3,3 +3,4 @@
 
 mod bundles;
 mod laws;
+mod readers;

@@ -1,4 +1,4 @@
-"""Self-tests of the kit: RFC 8032 vectors, a comparison with `cryptography`, event files and stream failover."""
+"""Self-tests of the kit: RFC 8032 vectors, a comparison with `cryptography`, event files, payloads and stream failover."""
 
 import json
 from contextlib import suppress
@@ -11,6 +11,7 @@ from urllib.error import HTTPError
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+import payloads
 from cybermesh import ed25519, hashes, mldsa, trees
 from cybermesh.event_json import event_from_fields
 from cybermesh.keyring import from_seeds
@@ -51,6 +52,7 @@ def failures():
     """Yields the name of each check with its failure, or None."""
     yield from _event_files()
     yield from _winners()
+    yield from payloads.failures()
     for number, vector in enumerate(RFC_8032, 1):
         yield f"RFC 8032 test {number}", _rfc_8032(*(bytes.fromhex(part) for part in vector))
     for number in range(8):

@@ -132,7 +132,7 @@ def answer(cluster: Cluster, token: str, path: str = "/v1/rules") -> str:
 def user_logs_in_by_group(keycloak: Keycloak, cluster: Cluster) -> None:
     alice = keycloak.token("alice")
     assert_equal(answer(cluster, alice), NO_PERMISSION)
-    cluster.cli("authz", "grant", "group:corp/soc", "--role", "reader", "--tenant", "acme", *cluster.administrators, *FIRST)
+    cluster.cli("authz", "grant", "group:corp/soc", "--role", "viewer", "--tenant", "acme", *cluster.administrators, *FIRST)
     assert_equal(answer(cluster, alice), OK)
     assert_equal(answer(cluster, alice, "/v1/audit"), NO_PERMISSION)
     assert_equal(answer(cluster, keycloak.token("bob")), NO_PERMISSION)

@@ -110,7 +110,7 @@ def tables(setup: Setup) -> str:
     with Forwarder(setup, name, [sink]) as forwarder:
         forwarder.reach(height, name)
         _stop(forwarder, postgres, name)
-        assert_equal(postgres.query(name, "SELECT version FROM schema_versions"), [(2,)], "the versions")
+        assert_equal(postgres.query(name, "SELECT version FROM schema_versions ORDER BY 1"), [(2,), (3,)], "the versions")
         postgres.query(name, "INSERT INTO schema_versions VALUES (1000)")
         assert_in("use a newer program", forwarder.start().wait_for_log("sink_stopped", name)["error"], "a later version")
     indexes = str(postgres.query(name, "SELECT tablename, indexdef FROM pg_indexes WHERE schemaname = 'public'"))

@@ -19,15 +19,17 @@ import archive
 import archive_validators
 import delivery
 import envelopes
+import gateway_secrets
 import log_sources
+import persons
 import sources
 import traces
 from bench import bench
 from forwarder import Setup
 from support import SHORT
 
-# All scenarios but `equivocation`, `epochs`, `bench` and those of traces share one chain, and most sinks replay it from
-# the start. Large loads therefore come late.
+# All scenarios but `equivocation`, `epochs`, `gateway-secrets`, `bench` and those of traces share one chain, and most sinks
+# replay it from the start. Large loads therefore come late.
 SCENARIOS = (
     envelopes.check,
     envelopes.proof,
@@ -56,9 +58,11 @@ SCENARIOS = (
     sources.gateway_pair,
     sources.gateway_undecided,
     sources.gateway_group,
+    gateway_secrets.gateway_secrets,
     log_sources.gateway_behind,
     log_sources.gateway_journal,
     log_sources.gateway_file,
+    persons.persons,
     traces.traces,
     delivery.pruned,
     bench,

@@ -11,7 +11,6 @@ from http.client import HTTPConnection
 from itertools import count
 from pathlib import Path
 from threading import Thread
-from types import SimpleNamespace
 
 import clusters
 from cybermesh.bundle import sign_bundle
@@ -21,7 +20,8 @@ from cybermesh.event import event_id as id_of
 from cybermesh.event_json import event_from_fields
 from cybermesh.genesis import open_genesis
 from cybermesh.key_file import open_key_file
-from cybermesh.rules import _decision, _subtree
+from cybermesh.nodes import proven_decision
+from cybermesh.rules import _subtree
 from cybermesh.schema import decode_canonical
 from cybermesh.streams import follow_stream
 from support import TIMEOUT_S, Process, assert_equal, free_port, position_of, run, until
@@ -38,9 +38,9 @@ class Cluster(clusters.Cluster):
     The scenarios stop nodes and change their files, so `cybermesh dev`, which restarts nodes, cannot run this chain.
     """
 
-    def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack, start: bool = True):
+    def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack, start: bool = True, init: tuple = ()):
         producers = [word for name in PRODUCERS for word in ("--producer", name)]
-        run([program, "init", "--dir", home, "--port", free_port(40), "--tenant", "acme", "--operator", "--open-keys", *producers])
+        run([program, "init", "--dir", home, "--port", free_port(40), "--tenant", "acme", "--operator", "--open-keys", *producers, *init])
         super().__init__(program, home)
         # The harness is one principal, and asks more often than a client should.
         self.env["CYBERMESH_ACCESS__REQUESTS_PER_SECOND"] = "100000"
@@ -153,8 +153,7 @@ class Cluster(clusters.Cluster):
 
     def proven_decision(self, height: int) -> Decision:
         """Returns a decision, as the kit verifies it from the genesis hash."""
-        verifier = SimpleNamespace(chain=self.trust[1], known=self.epochs())
-        return _decision(verifier, self.get(f"/v1/decisions/{height}")["proof"])
+        return proven_decision(self.epochs(), self.trust[1], self.get(f"/v1/decisions/{height}")["proof"])
 
     def proven_rules(self, lowest: int) -> tuple[int, dict]:
         """Returns a height from `lowest` on with all its rules, as the kit verifies them from the genesis hash."""

@@ -244,7 +244,7 @@ def an_endless_answer_does_not_stop_the_load(cluster: Cluster) -> None:
             yield b"."
         outlasted.set()
 
-    with patch("cybermesh.rules.WAIT_S", 2):
+    with patch("cybermesh.nodes.WAIT_S", 2):
         until("the rules", lambda: loaded_through(cluster, [drip], cluster.urls))
     loaded.set()
     assert_equal(outlasted.is_set(), False)

@@ -75,7 +75,11 @@ def examples_are_short_and_pass_strict_type_checks(reader: Reader) -> None:
         assert_equal(lines <= EXAMPLE_LINES_MAX, True, f"{name} with {lines} lines is short enough")
     # `--strict` alone accepts the values of an untyped interface.
     mypy = [sys.executable, "-m", "mypy", "--strict", "--disallow-any-expr", "--python-executable", reader.venv / "bin/python"]
-    run([*mypy, *EXAMPLES], cwd=reader.folder, env=reader.env)
+    # The example of encryption continues the others.
+    context = printed("Follow records", "python") + "from cybermesh import KeySet, Seqs, SignedProducer\n"
+    context += "settings: dict[str, str]\nkeys: KeySet\nseqs: Seqs\n"
+    (reader.folder / "encrypt.py").write_text(context + printed("Encrypt payloads", "python"), encoding="utf-8")
+    run([*mypy, *EXAMPLES, "encrypt.py"], cwd=reader.folder, env=reader.env)
 
 
 def each_run_sends_an_event_with_the_next_number(reader: Reader) -> None:

@@ -3,6 +3,8 @@
 // A [Producer] numbers, bundles and signs events, and writes them to Kafka. A [Follower] reads the records of `control.*`
 // and proves each one. [VerifyReceipt] proves the outcome of one event offline. The last two trust only the genesis hash.
 //
+// A [Reader] encrypts payloads, and [ReaderKeys] decrypt them.
+//
 // Invalid input yields a [*Refusal]. The file docs/reference/wire.md specifies all formats and their limits.
 package cybermesh
 
@@ -55,7 +57,8 @@ var outcomes = map[Outcome]string{
 	45: "governance.key_unsound", 46: "governance.set_unsafe", 47: "governance.administrators_unsafe",
 	48: "governance.parameter", 49: "governance.too_often", 50: "governance.stale_revision",
 	51: "governance.role_fixed", 52: "governance.role_unknown", 53: "governance.role_cycle",
-	54: "governance.role_limit", 55: "governance.policy", 60: "redrive.applied", 61: "redrive.proof",
+	54: "governance.role_limit", 55: "governance.policy", 56: "governance.reader",
+	60: "redrive.applied", 61: "redrive.proof",
 	62: "redrive.repeated", 63: "redrive.attempt", 65: "redrive.rejected", 66: "redrive.full",
 	70: "evidence.applied", 71: "evidence.repeated", 72: "evidence.epoch", 80: "report.applied", 81: "report.stale",
 	90: "authn.deny.revoked", 91: "authn.deny.demand_raised", 92: "authz.deny.type", 93: "authz.deny.tenant",

@@ -53,8 +53,9 @@ type Trace struct{ CorrelationID, User, TenantUser, Device, Traceparent string }
 
 // Encryption describes an encrypted payload.
 type Encryption struct {
-	Scheme                       uint32
-	Recipient, WrappedKey, Nonce []byte
+	Scheme                   uint32
+	Recipient, Encapsulation []byte
+	Reader, Person           string
 }
 
 // CustodyHop is a step in a chain of custody. Validators verify its signatures, and this package does not.
@@ -110,6 +111,8 @@ var (
 	eventType  = regexp.MustCompile(`^[A-Z][A-Za-z0-9]*\.[A-Z][A-Za-z0-9]*\.v[1-9][0-9]{0,4}$`)
 	entityKind = regexp.MustCompile(`^[a-z0-9_]{1,32}$`)
 	labelName  = regexp.MustCompile(`^[a-z][a-z0-9_]{0,63}$`)
+	shortName  = regexp.MustCompile(`^[A-Za-z0-9._-]{1,64}$`)
+	pseudonym  = regexp.MustCompile(`^p-[0-9a-f]{24}$`)
 	// The ranges of the characters that hide or reorder others.
 	hidingRanges = [][2]rune{
 		{0, 0x1f}, {0x7f, 0x9f}, {0xad, 0xad}, {0x600, 0x605}, {0x61c, 0x61c}, {0x6dd, 0x6dd}, {0x70f, 0x70f},
@@ -184,7 +187,8 @@ func (t Trace) isValid() bool {
 }
 
 func (e Encryption) isValid() bool {
-	return e.Scheme == 1 && len(e.Recipient) == 32 && 1 <= len(e.WrappedKey) && len(e.WrappedKey) <= 2048 && len(e.Nonce) == 12
+	return e.Scheme == 1 && len(e.Recipient) == 32 && len(e.Encapsulation) == encapsulationBytes && shortName.MatchString(e.Reader) &&
+		(e.Person == "" || pseudonym.MatchString(e.Person))
 }
 
 func (h CustodyHop) isInvalid() bool {

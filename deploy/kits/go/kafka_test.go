@@ -246,4 +246,9 @@ func TestKeyFilesOfTheProgramOpenOnlyWithTheirPassphraseAndMode(t *testing.T) {
 	if CodeOf(wrong) != "key_file.passphrase" || CodeOf(shared) != "key_file.mode" {
 		t.Errorf("a wrong passphrase got %v, and a shared file got %v", wrong, shared)
 	}
+	path = filepath.Join(folder, "token")
+	must(0, os.WriteFile(path, []byte("CyberMesh private keys\n\nuse: sign\ned25519: 00\nuri: pkcs11:object=a\n"), 0o600))
+	if _, err := OpenKeyFile(path, "a long passphrase"); CodeOf(err) != "key.token" {
+		t.Errorf("a key in a token got %v", err)
+	}
 }

@@ -31,7 +31,7 @@ var (
 	oids   = map[string]int32{
 		"1.3.101.112": 1, "2.16.840.1.101.3.4.3.17": 2, "2.16.840.1.101.3.4.3.18": 3, "2.16.840.1.101.3.4.3.19": 4,
 	}
-	errKeyFile = refuse("key_file.format", "the file is damaged, or is not the key file of a producer")
+	errKeyFile = refuse("key_file.format", "the file is damaged, or holds the keys of another role")
 )
 
 // Keys are the private keys of a producer: one for Ed25519, and one for ML-DSA.
@@ -62,14 +62,13 @@ func (k *Keys) sign(message []byte) (signatures []Signature) {
 
 // OpenKeyFile reads a producer's private key file. Only an encrypted file needs a passphrase.
 func OpenKeyFile(path, passphrase string) (*Keys, error) {
-	data, mode, err := readKeyFile(path)
+	text, err := readPrivateFile(path)
 	if err != nil {
 		return nil, err
 	}
-	if mode&0o077 != 0 {
-		return nil, refuse("key_file.mode", "other users can access %s; run `chmod 600` on it", path)
+	if strings.Contains(text, "\nuri: pkcs11:") {
+		return nil, refuse("key.token", "the kit cannot use a key in a token: let the gateway sign")
 	}
-	text := strings.ReplaceAll(string(data), "\r\n", "\n")
 	if found := encryptedKeyFile.FindStringSubmatch(text); found != nil {
 		return decryptKeys(found[1], found[2], found[3:], passphrase)
 	}
@@ -109,6 +108,14 @@ func ReadPublicKeys(path string) (keys KeyList, err error) {
 		return nil, errKeyFile
 	}
 	return keys, nil
+}
+
+func readPrivateFile(path string) (string, error) {
+	data, mode, err := readKeyFile(path)
+	if err == nil && mode&0o077 != 0 {
+		return "", refuse("key_file.mode", "other users can access %s; run `chmod 600` on it", path)
+	}
+	return strings.ReplaceAll(string(data), "\r\n", "\n"), err
 }
 
 // readKeyFile takes the mode from the open file, so that the file cannot be swapped between the check and the read.

@@ -44,6 +44,8 @@ type ProducerConfig struct {
 	Journal string
 	// EventBytesMax is the chain's limit `event_bytes`, or 0 for 64 KiB. A larger event would get its whole bundle refused.
 	EventBytesMax int
+	// EncryptFor makes Send encrypt each payload, or refuse the event. Only ciphertexts reach the journal and Kafka.
+	EncryptFor *Reader
 	// Highest returns the stream's highest used number, if the journal is new. The default is [HighestOfCluster].
 	Highest func(ctx context.Context, kid Hash, stream uint32) (uint64, error)
 }
@@ -153,6 +155,12 @@ func (p *Producer) Send(ctx context.Context, event Event, cursor []byte) (Hash, 
 	p.numbering.Lock()
 	defer p.numbering.Unlock()
 	event.Seq = p.seq + 1
+	if reader := p.config.EncryptFor; reader != nil {
+		var err error
+		if event, err = reader.Encrypt(ctx, event); err != nil {
+			return Hash{}, err
+		}
+	}
 	encoded := encodeProto(event)
 	if len(encoded) > p.config.EventBytesMax {
 		return Hash{}, refuse("event.too_large", "the event has %d bytes, but may have at most %d", len(encoded), p.config.EventBytesMax)

@@ -157,6 +157,10 @@ var suites = map[string]func(vector) answer{
 		}
 		return nil
 	},
+	"state": func(v vector) answer {
+		_, err := verifyState(v.bytes("bytes"), new(decoded[decision](v.bytes("decision"))))
+		return expect(err, nil)
+	},
 	"encoding":    encodingAnswer,
 	"certificate": certificateAnswer,
 	"receipt":     receiptAnswer,

@@ -7,6 +7,7 @@ use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::{Encryption, Event, Label, Tlp};
+use cybermesh_proto::reader::{ENCAPSULATION_BYTES, SCHEME};
 use cybermesh_proto::wire::{List, Text};
 
 use crate::file::{name, time};
@@ -150,8 +151,13 @@ fn event(yaml: &Yaml<'_>, tenant: &str) -> Result<Event> {
     let tlp = yaml.get("tlp").map(|tlp| tlp.choice("marking", &markings, |(name, _)| name)).transpose()?;
     let encrypted =
         yaml.optional("encrypted", |flag| flag.choice("value", &["true", "false"], |word| word))?;
-    let encryption =
-        Encryption { scheme: 1, recipient: vec![0; 32], wrapped_key: vec![0], nonce: vec![0; 12] };
+    let encryption = Encryption {
+        scheme: SCHEME,
+        recipient: vec![0; 32],
+        encapsulation: vec![0; ENCAPSULATION_BYTES],
+        reader: "reader".into(),
+        person: String::new(),
+    };
     Ok(Event {
         r#type: yaml.required("type")?.text()?.into(),
         schema_version: number("schema_version", 1)?,

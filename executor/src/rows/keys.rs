@@ -234,6 +234,12 @@ pub fn revision(tenant: &str, number: u64) -> Key {
     scoped(Space::Revisions, tenant, &[&number.to_be_bytes()])
 }
 
+/// Returns the key of a reader.
+#[must_use]
+pub fn reader(tenant: &str, name: &str) -> Key {
+    scoped(Space::Readers, tenant, &[name.as_bytes()])
+}
+
 /// Returns the key of a policy's activity for a tenant.
 #[must_use]
 pub fn activity(tenant: &str, policy: &PolicyId) -> Key {

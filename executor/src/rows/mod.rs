@@ -113,11 +113,13 @@ pub enum Space {
     Proposals = 41,
     /// The position of the review that follows a change of policies.
     Review = 42,
+    /// The readers of each tenant with their public keys, by name.
+    Readers = 43,
 }
 
 impl Space {
     /// All spaces, ascending.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 40] = [
         Self::Parameters,
         Self::Epochs,
         Self::Administrators,
@@ -157,6 +159,7 @@ impl Space {
         Self::Usage,
         Self::Proposals,
         Self::Review,
+        Self::Readers,
     ];
 
     /// Returns the space of a key or of a subtree id.
@@ -189,6 +192,10 @@ pub(crate) use row;
 
 impl Row for crate::score::ScoreRow {
     const SPACE: Space = Space::Subjects;
+}
+
+impl Row for cybermesh_proto::reader::Reader {
+    const SPACE: Space = Space::Readers;
 }
 
 /// Reads a row straight from a view.

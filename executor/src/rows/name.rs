@@ -2,6 +2,7 @@
 
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::scope::is_short_name;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Digest, Epoch, Kid};
 
@@ -18,6 +19,8 @@ pub enum RowName {
     Conduct(String, Kid),
     /// The sequence numbers used in a producer's stream, written `stream KID/N`.
     Stream(String, Kid, u32),
+    /// The public keys of a tenant's reader, written `reader NAME`.
+    Reader(String, String),
     /// The validator set of an epoch, written `epoch N`.
     Epoch(Epoch),
     /// The execution parameters, written `parameters`.
@@ -25,8 +28,8 @@ pub enum RowName {
 }
 
 impl RowName {
-    /// Parses a row name, or returns `None` if the name is invalid. A conduct and a stream need the key's tenant, and
-    /// a subject without a tenant means the joint score.
+    /// Parses a row name, or returns `None` if the name is invalid. A conduct, a stream and a reader need their tenant,
+    /// and a subject without a tenant means the joint score.
     pub fn parse(kind: &str, value: &str, tenant: Option<&str>) -> Option<Self> {
         let kid = || Digest::from_hex(value).map(Kid);
         let scope = tenant.unwrap_or(ALL_TENANTS).to_owned();
@@ -40,6 +43,7 @@ impl RowName {
                 let (kid, stream) = value.split_once('/')?;
                 Some(Self::Stream(scope, Kid(Digest::from_hex(kid)?), stream.parse().ok()?))
             }
+            "reader" => is_short_name(value).then(|| Self::Reader(scope, value.to_owned())),
             "epoch" => value.parse().ok().map(|number: u64| Self::Epoch(Epoch::new(number))),
             "parameters" => value.is_empty().then_some(Self::Parameters),
             _ => Some(Self::Subject(scope, Subject::parse(kind, value)?)),
@@ -53,6 +57,7 @@ impl RowName {
             Self::Key(kid) => keys::by_kid(Space::Keys, kid),
             Self::Conduct(tenant, kid) => keys::conduct(ProducerId { tenant, kid: *kid }),
             Self::Stream(tenant, kid, stream) => keys::stream(ProducerId { tenant, kid: *kid }, *stream),
+            Self::Reader(tenant, name) => keys::reader(tenant, name),
             Self::Epoch(epoch) => keys::epoch(*epoch),
             Self::Parameters => keys::single(Space::Parameters),
         }

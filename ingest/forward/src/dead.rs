@@ -29,6 +29,9 @@ pub(crate) struct DeadLetter {
     /// The key of the outbound record in base64, which a retry to Kafka needs.
     #[serde(default)]
     pub(crate) key: String,
+    /// The bytes of an encrypted event in base64, which a retry needs for decrypting.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) encrypted: String,
     /// The JSON before the envelope.
     #[serde(with = "json_text")]
     pub(crate) record: String,
@@ -166,7 +169,14 @@ mod tests {
 
     fn dead_letter(id: &str) -> DeadLetter {
         let text = String::new;
-        DeadLetter { id: id.to_owned(), to: text(), reason: text(), key: text(), record: "{}".to_owned() }
+        DeadLetter {
+            id: id.to_owned(),
+            to: text(),
+            reason: text(),
+            key: text(),
+            encrypted: text(),
+            record: "{}".to_owned(),
+        }
     }
 
     fn ids(file: &DeadLetterFile) -> Vec<String> {

@@ -20,6 +20,7 @@
 mod archive;
 mod clock;
 mod dead;
+mod decrypt;
 pub mod envelope;
 mod files;
 mod metrics;
@@ -41,6 +42,7 @@ mod task;
 mod traces;
 
 pub use clock::Timing;
+pub use decrypt::Decryptor;
 pub use files::SinkFiles;
 pub use metrics::SinkMetrics;
 pub use read_ahead::ReadAhead;

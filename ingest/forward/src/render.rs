@@ -10,6 +10,7 @@ use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::outbox_leaf_hash;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
 use serde_json::Value;
@@ -17,7 +18,7 @@ use serde_json::Value;
 use crate::dead::DeadLetter;
 use crate::reader::time_ms;
 use crate::route::{Route, Routed};
-use crate::sink::{Record, RecordId};
+use crate::sink::{Record, RecordId, SinkError};
 
 /// An outbound record within its height.
 #[derive(Clone)]
@@ -52,8 +53,20 @@ impl Origin<'_> {
     /// Returns the form in which a record outlasts its height, and from which [`render_again`] makes an envelope.
     pub(crate) fn dead_letter(&self, to: String, reason: String) -> DeadLetter {
         let (key, record) = (STANDARD.encode(&self.leaf.key), self.json().to_string());
-        DeadLetter { id: self.id().to_string(), to, reason, key, record }
+        let encrypted = encrypted_event(&self.leaf.event).map(|_| STANDARD.encode(&self.leaf.event));
+        DeadLetter {
+            id: self.id().to_string(),
+            to,
+            reason,
+            key,
+            encrypted: encrypted.unwrap_or_default(),
+            record,
+        }
     }
+}
+
+fn encrypted_event(bytes: &[u8]) -> Option<Event> {
+    Event::decode(bytes).ok().filter(|event| event.encryption.is_some())
 }
 
 /// A record that becomes a dead letter, with its destination and the reason.
@@ -76,13 +89,14 @@ impl<'a> Rendered<'a> {
     }
 }
 
-/// Routes the records of some heights, except those in `left_out`.
+/// Routes the records of some heights, except those in `left_out`. Fails if the store of persons does not answer.
 pub(crate) fn render<'a>(
     route: &Route,
     heights: &'a [ProvenHeight],
     left_out: &BTreeSet<RecordId>,
-) -> Rendered<'a> {
+) -> Result<Rendered<'a>, SinkError> {
     let mut rendered = Rendered::default();
+    let mut names = route.decryptor.names();
     for ProvenHeight { decision, leaves, .. } in heights {
         let tree = if route.proof { outbox_tree(leaves) } else { None };
         for (index, leaf) in (0_u32..).zip(leaves) {
@@ -93,7 +107,9 @@ pub(crate) fn render<'a>(
             }
             let path = tree.as_ref().and_then(|tree| tree.path(index as usize));
             let origin = Origin { decision, index, leaf, path };
-            match route.apply(origin.json(), now_ms()) {
+            let encrypted = if route.decryptor.is_active() { encrypted_event(&leaf.event) } else { None };
+            let routed = route.open_and_apply(origin.json(), encrypted, &mut names, now_ms());
+            match routed.map_err(|failure| SinkError::Unavailable(failure.to_string()))? {
                 Routed::Deliver { to, body } => {
                     let (id, body) = (origin.id().to_string(), body.to_string());
                     rendered.records.push(Record { id, to, key: leaf.key.clone(), body, traceparent: None });
@@ -104,7 +120,7 @@ pub(crate) fn render<'a>(
             }
         }
     }
-    rendered
+    Ok(rendered)
 }
 
 /// The source has hashed the same leaves to verify their height, so the tree exists.
@@ -117,7 +133,9 @@ fn outbox_tree(leaves: &[Leaf]) -> Option<BlockTree> {
 pub(crate) fn render_again(route: &Route, dead_letter: &DeadLetter) -> Result<Record, String> {
     let key = STANDARD.decode(&dead_letter.key).map_err(|_| "the line's `key` is not base64".to_owned())?;
     let record = serde_json::from_str(&dead_letter.record).map_err(|error| error.to_string())?;
-    match route.apply(record, now_ms()) {
+    let encrypted = STANDARD.decode(&dead_letter.encrypted).ok().and_then(|bytes| encrypted_event(&bytes));
+    let routed = route.open_and_apply(record, encrypted, &mut route.decryptor.names(), now_ms());
+    match routed.map_err(|failure| failure.to_string())? {
         Routed::Deliver { to, body } => {
             Ok(Record { id: dead_letter.id.clone(), to, key, body: body.to_string(), traceparent: None })
         }

@@ -86,7 +86,8 @@ pub async fn resend_record(
     }
     let mut heights = source.read(id.height).await.map_err(unreadable)?;
     heights.truncate(1);
-    let rendered = render(route, &heights, &BTreeSet::new());
+    let rendered =
+        render(route, &heights, &BTreeSet::new()).map_err(|error| ResendError::Failed(error.to_string()))?;
     let mut origins = rendered.origins.iter().chain(rendered.unfit.iter().map(|(origin, ..)| origin));
     let Some(origin) = origins.find(|origin| origin.id() == id) else {
         return Err(ResendError::NotFound(
@@ -125,8 +126,8 @@ async fn send(
             return Ok(changes);
         }
         let after = timing.limit(sink.position()).await?;
-        let result = match timing.limit(sink.deliver(Batch { after, heights: &[], records: &records })).await
-        {
+        let result = timing.limit(sink.deliver(Batch { after, heights: &[], records: &records })).await;
+        let result = match result.map_err(|error| route.public_error(error)) {
             // A dead letter needs no trial to stay one, and must not hold up the others.
             Err(SinkError::Rejected(list)) => Err(SinkError::Refused(
                 list.into_iter().map(|rejection| (rejection.index, rejection.reason)).collect(),
@@ -141,7 +142,8 @@ async fn send(
             Err(SinkError::Refused(reasons)) if reasons.iter().any(|(index, _)| *index < records.len()) => {
                 for (index, reason) in reasons {
                     if let Some((dead_letter, record)) = dead_letters.get(index).zip(records.get(index)) {
-                        let again = DeadLetter { to: record.to.clone(), reason, ..dead_letter.clone() };
+                        let to = route.public_destination(record.to.clone());
+                        let again = DeadLetter { to, reason, ..dead_letter.clone() };
                         changes.insert(record.id.clone(), Some(again));
                     }
                 }

@@ -1,13 +1,19 @@
-//! Decides whether a sink receives a record, at which destination and in which envelope. The module does no I/O.
+//! Decides whether a sink receives a record, at which destination and in which envelope. Only the store of
+//! persons causes I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_mapping::{Expression, MappingError, Scope, Template, Transforms, Versioned};
 use cybermesh_proto::event_type::is_covered;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_service::Failure;
+use cybermesh_service::persons::Names;
 use serde_json::{Value, json};
 
+use crate::decrypt::Decryptor;
 use crate::envelope::{Envelope, RECORD};
 use crate::qsl::Qsl;
+use crate::sink::SinkError;
 
 /// The records that a sink receives, and their destinations.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +48,8 @@ pub struct Route {
     pub format: Format,
     /// The JSON of a record gets the field `record`, with the proof.
     pub proof: bool,
+    /// The sink's access to payloads and names.
+    pub decryptor: Decryptor,
 }
 
 /// The result of routing one record.
@@ -75,6 +83,40 @@ impl Route {
     /// Returns whether the settings name a destination. Any other destination is a value from a record.
     pub(crate) fn lists(&self, to: &str) -> bool {
         to.is_empty() || self.selection.to.as_ref().is_none_or(|template| template.lists(to))
+    }
+
+    /// Decrypts a verified record, and routes it. The function fails only if the store of persons does not answer.
+    pub(crate) fn open_and_apply(
+        &self,
+        mut record: Value,
+        encrypted: Option<Event>,
+        names: &mut Names<'_>,
+        now_ms: u64,
+    ) -> Result<Routed, Failure> {
+        if self.decryptor.is_active()
+            && self.select(&record).is_ok()
+            && let Some(refusal) = self.decryptor.open(&mut record, encrypted, names)?
+        {
+            return Ok(Routed::DeadLetter { to: String::new(), reason: refusal.to_string() });
+        }
+        Ok(self.apply(record, now_ms))
+    }
+
+    /// Returns a destination as a dead letter may keep it. An unlisted one may come from a name or a decrypted payload.
+    pub(crate) fn public_destination(&self, to: String) -> String {
+        if self.decryptor.is_active() && !self.lists(&to) { String::new() } else { to }
+    }
+
+    /// Cuts each refusal by the system after its status, if the rest may quote a name or a decrypted payload.
+    pub(crate) fn public_error(&self, mut error: SinkError) -> SinkError {
+        let cut = |reason: &mut String| reason.truncate(reason.find(": ").unwrap_or(reason.len()));
+        match &mut error {
+            _ if !self.decryptor.is_active() => {}
+            SinkError::Refused(list) => list.iter_mut().for_each(|(_, reason)| cut(reason)),
+            SinkError::Rejected(list) => list.iter_mut().for_each(|rejection| cut(&mut rejection.reason)),
+            _ => {}
+        }
+        error
     }
 
     /// Routes the JSON of a record. `now_ms` is the time of sending.
@@ -127,7 +169,10 @@ impl Route {
         };
         let event_type = event["type"].as_str().unwrap_or_default();
         let version = event["schema_version"].as_u64().and_then(|version| u32::try_from(version).ok());
-        if version == Some(*schema) || transforms.targets().all(|(known, _)| known != event_type) {
+        // A gateway whose store of persons is full encrypts an empty payload.
+        let is_emptied = event["erased"] == true || (event["decrypted"] == true && event["payload"] == "");
+        let needs_none = version == Some(*schema) || is_emptied;
+        if needs_none || transforms.targets().all(|(known, _)| known != event_type) {
             return Ok(());
         }
         let labels = event["labels"].as_object().into_iter().flatten();
@@ -185,6 +230,7 @@ mod tests {
         Route {
             selection,
             proof: false,
+            decryptor: Decryptor::default(),
             format: Format::Template(Envelope::parse(r#"{"s": "${record.to}"}"#).unwrap()),
         }
     }
@@ -221,7 +267,8 @@ mod tests {
             ..Selection::default()
         };
         let format = Format::Template(Envelope::named(envelope).unwrap());
-        Route { selection, format, proof: false }.apply(json!({ "event": event }), 0)
+        Route { selection, format, proof: false, decryptor: Decryptor::default() }
+            .apply(json!({ "event": event }), 0)
     }
 
     fn login(event_type: &str, version: u32, data: &Value, labels: &Value) -> Value {
@@ -249,6 +296,16 @@ mod tests {
             let body = json!({ "event": event, "to": "" });
             assert_eq!(migrated("plain", &event), Routed::Deliver { to: String::new(), body });
         }
+    }
+
+    #[test]
+    fn decrypted_event_without_payload_is_not_transformed() {
+        // `data` is there only for the `when` of this route.
+        let event = json!({
+            "type": "Login.Fail.v1", "schema_version": 1, "decrypted": true, "payload": "", "data": { "user": "" },
+        });
+        let body = json!({ "event": event, "to": "" });
+        assert_eq!(migrated("plain", &event), Routed::Deliver { to: String::new(), body });
     }
 
     #[test]

@@ -12,11 +12,10 @@ use cybermesh_client::{Cluster, HeightSource};
 use cybermesh_executor::rows::{KeyRow, RowName, decode};
 use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
-use cybermesh_service::metrics::serve_alone;
+use cybermesh_service::metrics::start_alone;
 use cybermesh_service::process::{runtime, shutdown_signal};
 use cybermesh_service::{Failure, traces};
 use prometheus::Registry;
-use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
@@ -48,8 +47,8 @@ pub struct Forwarder<'a> {
     pub metrics: Option<SocketAddr>,
     /// The sinks that may skip one range of heights that no node keeps.
     pub accept_gap: &'a [String],
-    /// Opens the signing key of a sink.
-    pub open_keys: OpenKeys<'a>,
+    /// Opens the keys of a sink.
+    pub open_keys: &'a dyn OpenKeys,
 }
 
 impl Forwarder<'_> {
@@ -77,7 +76,7 @@ impl Forwarder<'_> {
             // Each sink starts at another node, which spreads the load.
             self.cluster.nodes.rotate_left(1);
         }
-        let metrics = self.metrics.map(|address| serve_metrics(address, runtime, registry)).transpose()?;
+        let metrics = self.metrics.map(|address| start_alone(address, runtime, registry)).transpose()?;
         let signal = {
             let _context = runtime.enter();
             shutdown_signal(false)
@@ -121,7 +120,7 @@ impl Forwarder<'_> {
             runtime.block_on(check_registration(&self.cluster, name, kid))?;
         }
         let _context = runtime.enter();
-        let sink = setup::sink(settings, &files)?;
+        let sink = setup::sink(settings, &files, self.open_keys)?;
         let Cluster { channels, nodes, chain, .. } = &self.cluster;
         let source = HeightSource::new(name, channels.clone(), nodes.clone(), *chain, system.is_archive());
         let metrics = SinkMetrics::register(registry, name).map_err(|error| {
@@ -137,17 +136,6 @@ impl Forwarder<'_> {
         };
         Ok(Prepared { name: name.clone(), task: Task::new(ReadAhead::new(source), sink, options), lock })
     }
-}
-
-/// Returns the bound address, which differs from `address` for port 0.
-fn serve_metrics(address: SocketAddr, runtime: &Runtime, registry: Registry) -> Result<String, Failure> {
-    let taken = |error: std::io::Error| {
-        Failure::usage(format!("cannot bind {address}: {error}"), "give --metrics a free port")
-    };
-    let listener = runtime.block_on(TcpListener::bind(address)).map_err(taken)?;
-    let bound = listener.local_addr().map_err(taken)?;
-    runtime.spawn(serve_alone(listener, registry));
-    Ok(bound.to_string())
 }
 
 /// Refuses a key with which consumers would reject every envelope. Without an answer from a node, the sink starts.

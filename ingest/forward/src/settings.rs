@@ -11,6 +11,7 @@ use cybermesh_executor::outbound;
 use cybermesh_mapping::{Expression, Template, Transforms};
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_service::credentials::Access;
+use cybermesh_service::persons::PersonSettings;
 use cybermesh_service::toml_error;
 use serde::Deserialize;
 
@@ -37,6 +38,12 @@ pub struct SinkSettings {
     pub envelope: EnvelopeSetting,
     /// Each record carries its proof.
     pub proof: bool,
+    /// The key file of a reader, with which the sink decrypts.
+    pub reader_key: Option<PathBuf>,
+    /// The `TENANT/NAME` of that reader, if the events of other readers shall pass encrypted.
+    pub reader: Option<String>,
+    /// The store from which the sink restores names, and the folder at which its relative paths start.
+    pub persons: Option<(PersonSettings, PathBuf)>,
 }
 
 /// The starting point of a sink without a position.
@@ -68,6 +75,7 @@ struct File {
     sink: Vec<SinkTable>,
     #[serde(default)]
     transform: Transforms,
+    persons: Option<PersonSettings>,
 }
 
 #[derive(Deserialize)]
@@ -97,6 +105,10 @@ struct SinkTable {
     kafka_settings: Option<PathBuf>,
     endpoint: Option<String>,
     signing_key: Option<PathBuf>,
+    reader_key: Option<PathBuf>,
+    reader: Option<String>,
+    #[serde(default)]
+    persons: bool,
 }
 
 /// Parses the TOML text of a configuration file. Relative paths start at `folder`.
@@ -121,7 +133,7 @@ pub fn parse_settings(text: &str, folder: &Path) -> Result<Vec<SinkSettings>, St
         if !names.insert(name) {
             return Err(format!("two sinks have the name {name}"));
         }
-        sinks.push(table.settings(folder, &file.transform).map_err(|why| format!("sink {name}: {why}"))?);
+        sinks.push(table.settings(folder, &file).map_err(|why| format!("sink {name}: {why}"))?);
     }
     Ok(sinks)
 }
@@ -132,15 +144,24 @@ fn is_name(name: &str) -> bool {
 }
 
 impl SinkTable {
-    fn settings(&self, folder: &Path, transforms: &Transforms) -> Result<SinkSettings, String> {
+    fn settings(&self, folder: &Path, file: &File) -> Result<SinkSettings, String> {
         let system = self.system(folder)?;
         self.check_keys(system.kind())?;
+        if self.persons && file.persons.is_none() {
+            return Err("`persons` needs the table [persons] with the gateway's `store`".into());
+        }
+        if self.reader.as_ref().is_some_and(|reader| self.reader_key.is_none() || !reader.contains('/')) {
+            return Err("`reader` needs a `reader_key`, and the form TENANT/NAME".into());
+        }
         Ok(SinkSettings {
             name: self.name.clone(),
             begin: self.begin,
-            selection: self.selection(&system, transforms)?,
+            selection: self.selection(&system, &file.transform)?,
             envelope: self.envelope(folder)?,
             proof: self.proof,
+            reader_key: self.reader_key.as_ref().map(|path| folder.join(path)),
+            reader: self.reader.clone(),
+            persons: file.persons.clone().filter(|_| self.persons).map(|store| (store, folder.to_owned())),
             system,
         })
     }
@@ -315,6 +336,8 @@ mod tests {
                 "schema = 2\nenvelope = 'qsl'\n[[transform]]\ntype = 'A.B.v1'\nfrom = 1\nto = 2",
                 "remove `schema`",
             ),
+            ("persons = true", "needs the table [persons]"),
+            ("reader = 'acme/soc'", "needs a `reader_key`"),
             ("signing_key = 'k'", "only to the envelope qsl"),
             ("[[sink]]\nname = 'a'\nhttp = 'http://h'", "two sinks"),
             ("[[sink]]\nname = '../a'\nhttp = 'http://h'", "sink 2"),

@@ -2,21 +2,27 @@
 
 use std::path::Path;
 
-use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_keys::{KeySet, ReaderKeys, Signer as _};
 use cybermesh_proto::Kid;
+use cybermesh_service::persons::PersonStore;
 use cybermesh_service::{Failure, files};
 
 use crate::envelope::Envelope;
 use crate::qsl::Qsl;
 use crate::sinks::AnySink;
-use crate::{EnvelopeSetting, Format, Route, SinkFiles, SinkSettings, parse_settings};
+use crate::{Decryptor, EnvelopeSetting, Format, Route, SinkFiles, SinkSettings, parse_settings};
 
 /// Maximum size of the configuration file and of a template, enough for thousands of expressions.
 const CONFIG_BYTES_MAX: usize = 1024 * 1024;
 const REMEDY: &str = "correct the file of --config; docs/reference/forward.md lists its keys";
 
-/// Opens a key file, and may ask a person for its passphrase.
-pub type OpenKeys<'a> = &'a dyn Fn(&Path) -> Result<KeySet, Failure>;
+/// Opens key files, and may ask a person for their passphrases.
+pub trait OpenKeys {
+    /// Opens a signing key.
+    fn signing(&self, file: &Path) -> Result<KeySet, Failure>;
+    /// Opens the keys of a reader.
+    fn reading(&self, file: &Path) -> Result<ReaderKeys, Failure>;
+}
 
 /// Reads the configuration file.
 pub fn settings(file: &Path) -> Result<Vec<SinkSettings>, Failure> {
@@ -36,7 +42,7 @@ pub fn find<'a>(sinks: &'a [SinkSettings], name: &str) -> Result<&'a SinkSetting
 /// Returns the route of a sink, which the archive lacks, and the ID of its signing key.
 pub fn route(
     settings: &SinkSettings,
-    open_keys: OpenKeys<'_>,
+    open_keys: &dyn OpenKeys,
 ) -> Result<(Option<Route>, Option<Kid>), Failure> {
     if settings.system.is_archive() {
         return Ok((None, None));
@@ -60,19 +66,34 @@ pub fn route(
                     format!("run `cybermesh keys create {path} --role forwarder`; see docs/guides/qsl.md");
                 return Err(Failure::not_found(what).with_remedy(remedy));
             }
-            let keys = open_keys(file)?;
+            let keys = open_keys.signing(file)?;
             kid = Some(keys.key_list().kid());
             Qsl::new(keys).map(Format::Qsl)
         }
     };
     let format = format.map_err(|why| invalid(settings, &why))?;
-    Ok((Some(Route { selection: settings.selection.clone(), format, proof: settings.proof }), kid))
+    let decryptor = decryptor(settings, open_keys)?;
+    Ok((Some(Route { selection: settings.selection.clone(), format, proof: settings.proof, decryptor }), kid))
 }
 
-/// Creates a sink.
-pub fn sink(settings: &SinkSettings, files: &SinkFiles) -> Result<AnySink, Failure> {
-    AnySink::new(&settings.name, &settings.system, files.path("position"))
-        .map_err(|why| invalid(settings, &why))
+fn decryptor(settings: &SinkSettings, open_keys: &dyn OpenKeys) -> Result<Decryptor, Failure> {
+    let persons = settings.persons.as_ref().map(|(store, folder)| PersonStore::existing(store, folder));
+    let keys = settings.reader_key.as_ref().map(|file| open_keys.reading(file)).transpose()?;
+    Ok(Decryptor { keys, reader: settings.reader.clone(), persons: persons.transpose()? })
+}
+
+/// Creates a sink. The archive has no route, so it decrypts by itself.
+pub fn sink(
+    settings: &SinkSettings,
+    files: &SinkFiles,
+    open_keys: &dyn OpenKeys,
+) -> Result<AnySink, Failure> {
+    let mut sink = AnySink::new(&settings.name, &settings.system, files.path("position"))
+        .map_err(|why| invalid(settings, &why))?;
+    if let AnySink::Postgres(archive) = &mut sink {
+        archive.decryptor = decryptor(settings, open_keys)?;
+    }
+    Ok(sink)
 }
 
 fn invalid(settings: &SinkSettings, why: &str) -> Failure {

@@ -9,11 +9,12 @@ use std::fmt;
 
 use cybermesh_client::submitter::{Fate, Submitter};
 use cybermesh_client::{UnsignedEvent, unused_seq};
-use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ItemId, Refusal};
 use cybermesh_service::Failure;
 
 use super::{Checkpoint, DirectSource, Origin};
+use crate::encryption::{BatchKeys, Encryptor, names};
+use crate::mapping::Fields;
 
 /// A batch has at most 512 events, whose bundles are in flight together. An abandoned batch then leaves at most half a
 /// chunk of the stream's window unused, so the window still advances at once (docs/reference/effects.md, §3).
@@ -39,7 +40,7 @@ impl fmt::Display for Position {
 }
 
 /// A record's position and the result of its mapping. A filtered record has no events.
-pub(crate) type MappedRecord = (Position, Result<Vec<Event>, Refusal>);
+pub(crate) type MappedRecord = (Position, Result<Vec<Fields>, Refusal>);
 
 /// Returns the first records whose events fit into one batch.
 pub(crate) fn first_batch(records: impl Iterator<Item = MappedRecord>) -> Vec<MappedRecord> {
@@ -139,22 +140,25 @@ impl Cursor {
         self.reserved.clear();
     }
 
-    /// Plans a batch with the proven state of the stream. Records without events do not wait for the nodes.
+    /// Plans a batch with the proven state of the stream and with its keys. Records without events wait for neither.
     pub(crate) async fn plan_with(
         &self,
         submitter: &mut Submitter,
+        encryptor: &Encryptor,
         (source, stream): (&DirectSource, u32),
         records: Vec<MappedRecord>,
     ) -> Plan {
         if !records.iter().any(|(_, events)| events.as_ref().is_ok_and(|events| !events.is_empty())) {
-            return self.plan(records, stream, 0, |_| Ok(()));
+            return self.plan(records, (stream, &BatchKeys::default()), 0, |_| Ok(()));
         }
-        let state = submitter.state().await;
+        let mut state = submitter.state().await;
+        let names = names(records.iter().flat_map(|(_, events)| events.iter().flatten()));
+        let keys = encryptor.wait(&mut state, names, async || submitter.state().await).await;
         let highest_seq = state.stream.top;
         if highest_seq >= self.checkpoint.next_seq {
             tracing::warn!(event = "gateway_numbers_skipped", source = source.name.as_str(), highest_seq);
         }
-        self.plan(records, stream, highest_seq, |event| {
+        self.plan(records, (stream, &keys), highest_seq, |event| {
             state.check(event).inspect_err(|_| source.mapping.tally().refuse_event())
         })
     }
@@ -164,7 +168,7 @@ impl Cursor {
     pub(crate) fn plan(
         &self,
         mut records: Vec<MappedRecord>,
-        stream: u32,
+        (stream, keys): (u32, &BatchKeys),
         highest_seq: u64,
         check: impl Fn(&UnsignedEvent) -> Result<(), Refusal>,
     ) -> Plan {
@@ -188,7 +192,7 @@ impl Cursor {
             let mut refusal = mapped.as_ref().err().cloned();
             for (index, fields) in mapped.into_iter().flatten().enumerate() {
                 let slot = (position, index);
-                match self.event(slot, fields, (stream, before.checkpoint.next_seq), &check) {
+                match self.event(slot, fields, (stream, before.checkpoint.next_seq), keys, &check) {
                     Ok(event) => {
                         before.checkpoint.next_seq =
                             before.checkpoint.next_seq.max(event.seq.saturating_add(1));
@@ -211,19 +215,19 @@ impl Cursor {
     fn event(
         &self,
         slot: Slot,
-        fields: Event,
+        fields: Fields,
         (stream, next_seq): (u32, u64),
+        keys: &BatchKeys,
         check: &impl Fn(&UnsignedEvent) -> Result<(), Refusal>,
     ) -> Result<UnsignedEvent, Refusal> {
         let producer = self.checkpoint.origin.producer;
         if let Some(reservation) = self.reserved.get(&slot) {
-            let event = UnsignedEvent::new(fields.clone(), producer, stream, reservation.seq)?;
+            let event = keys.number(fields.clone(), (producer, stream, reservation.seq), |_| Ok(()))?;
             if id_prefix(event.id) == reservation.event {
                 return Ok(event);
             }
         }
-        let event = UnsignedEvent::new(fields, producer, stream, next_seq)?;
-        check(&event).map(|()| event)
+        keys.number(fields, (producer, stream, next_seq), check)
     }
 }
 
@@ -275,14 +279,15 @@ impl fmt::Display for Cursor {
 #[cfg(test)]
 mod tests {
     use cybermesh_proto::hash::sha256;
+    use cybermesh_proto::message::pb::event::v1::Event;
     use cybermesh_proto::{Code, Digest, Kid};
 
     use super::*;
 
     const DECIDED: Fate = Fate::Decided { outcome: Code::EventApplied, height: 1 };
 
-    fn event(event_type: &str, severity_id: u32) -> Event {
-        Event {
+    fn event(event_type: &str, severity_id: u32) -> Fields {
+        let event = Event {
             r#type: event_type.into(),
             schema_version: 1,
             network: "n".into(),
@@ -294,7 +299,8 @@ mod tests {
             confidence_bp: 1,
             content_sha256: sha256(&[]).as_bytes().to_vec(),
             ..Event::default()
-        }
+        };
+        Fields::new(event, false, 0)
     }
 
     fn record(number: u64, types: &[&str]) -> MappedRecord {
@@ -320,12 +326,9 @@ mod tests {
     /// Plans a batch as a process that has just read the stored cursor.
     fn plan(cursor: &Cursor, records: Vec<MappedRecord>, highest_seq: u64) -> Plan {
         let cursor = Cursor::parse(&cursor.to_string()).unwrap();
-        cursor.plan(
-            records,
-            64,
-            highest_seq,
-            |event| if event.event_type == "A.B.v1" { Ok(()) } else { deny(event) },
-        )
+        cursor.plan(records, (64, &BatchKeys::default()), highest_seq, |event| {
+            if event.event_type == "A.B.v1" { Ok(()) } else { deny(event) }
+        })
     }
 
     fn deny(_: &UnsignedEvent) -> Result<(), Refusal> {
@@ -358,7 +361,7 @@ mod tests {
 
     #[test]
     fn batch_ends_before_the_record_whose_events_do_not_fit() {
-        assert_eq!(first_batch((0..100).map(|number| record(number, &["A.B.v1"; 10]))).len(), 25);
+        assert_eq!(first_batch((0..100).map(|number| record(number, &["A.B.v1"; 10]))).len(), 51);
         assert_eq!(first_batch((0..1000).map(|number| record(number, &[]))).len(), 1000);
     }
 
@@ -396,7 +399,7 @@ mod tests {
     #[test]
     fn reserved_event_stays_in_the_plan_after_its_type_is_withdrawn() {
         let first = plan(&start(), records(&[1]), 0);
-        assert_eq!(numbers(&first.before.plan(records(&[1]), 64, 1, deny)), [1]);
+        assert_eq!(numbers(&first.before.plan(records(&[1]), (64, &BatchKeys::default()), 1, deny)), [1]);
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub struct DeadEntry {
     pub reason: String,
     /// Whether the dead letter has only the start of the entry.
     pub is_truncated: bool,
-    /// The entry's record.
+    /// The entry's record, or nothing if the source encrypts.
     pub record: Vec<u8>,
     entry: Entry,
 }
@@ -100,7 +100,8 @@ impl DeadStream {
         let origin = format!("{}#{}", self.source, take("cybermesh.entry")?);
         let (code, reason) = (take("cybermesh.code")?, take("cybermesh.reason")?);
         let is_truncated = take("cybermesh.truncated").is_some() || entry.fields.is_empty();
-        let (id, time_ms, record) = (entry.id.to_string(), entry.id.0, entry.record());
+        let record = if entry.fields.is_empty() { Vec::new() } else { entry.record() };
+        let (id, time_ms) = (entry.id.to_string(), entry.id.0);
         Some(DeadEntry { id, time_ms, origin, code, reason, is_truncated, record, entry })
     }
 

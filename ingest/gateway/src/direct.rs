@@ -40,6 +40,7 @@ pub(super) async fn run(
     for source in &settings.direct {
         let key = keys.of(&source.key)?;
         let submitter = Submitter::new(Arc::clone(&key.signer), &source.name, source.stream);
+        let encryptor = keys.encryptor(key, &source.name, source.mapping.reader());
         let shared = Arc::new(source.clone());
         let state = source.state_file(folder, start.key_file);
         match &source.transport {
@@ -47,11 +48,15 @@ pub(super) async fn run(
                 let path = folder.join(&source.name);
                 let file =
                     Input::File(std::path::absolute(&path).map_err(|error| Failure::file(&path, &error))?);
-                tasks.push(log_source::start(shared, submitter, (file, *begin), state)?.boxed_local());
+                tasks.push(
+                    log_source::start(shared, submitter, encryptor, (file, *begin), state)?.boxed_local(),
+                );
             }
             Transport::Journal { matches, begin, .. } => {
                 let journal = Input::Journal(matches.clone());
-                tasks.push(log_source::start(shared, submitter, (journal, *begin), state)?.boxed_local());
+                tasks.push(
+                    log_source::start(shared, submitter, encryptor, (journal, *begin), state)?.boxed_local(),
+                );
             }
             Transport::Redis { url, begin, consumer_group } => {
                 let reading = Reading {
@@ -59,7 +64,7 @@ pub(super) async fn run(
                     consumer_group: consumer_group.clone(),
                     begin: *begin,
                 };
-                let reader = RedisSource::new(shared, Arc::clone(&key.signer), reading, source.stream);
+                let reader = RedisSource::new(shared, encryptor, reading, source.stream);
                 tasks.push(reader.run(&url.0, redis_access(settings, folder)).boxed_local());
             }
             Transport::Http { counter, token_file, watcher } => {
@@ -75,7 +80,7 @@ pub(super) async fn run(
                 let requests = http.add_path(&source.name, credential);
                 let path = key.counter_path(counter.as_deref(), folder, source.stream);
                 let counter = open_counter(&path, key.signer.kid(), source.stream)?;
-                tasks.push(submit_batches(shared, submitter, counter, requests).boxed_local());
+                tasks.push(submit_batches(shared, submitter, encryptor, counter, requests).boxed_local());
             }
         }
     }
@@ -84,7 +89,8 @@ pub(super) async fn run(
     for (source, counter) in settings.sockets.iter().zip(socket_counters(settings, keys, start).await?) {
         let defaults = [("network", settings.network.clone()), ("tenant", settings.tenant.clone())];
         let key = Arc::clone(keys.of(&source.key)?);
-        let stream = StreamSigner { key, source: source.clone(), defaults, counter };
+        let encryptor = keys.encryptor(&key, &source.path.to_string_lossy(), source.encrypt_for.as_deref());
+        let stream = StreamSigner { key, encryptor, source: source.clone(), defaults, counter };
         servers.push(socket_source::serve(stream, folder.join(&source.path), stop.clone()).boxed_local());
     }
     let served = async move {

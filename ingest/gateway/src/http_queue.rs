@@ -1,8 +1,8 @@
 //! The task of one HTTP source: it maps the queued requests, numbers their events in batches, and keeps several
 //! batches in flight.
 //!
-//! The task accepts a request only while a node answers, and then finishes all its records, even if the client has
-//! left. A request that was not accepted has given no event, so its client can repeat it. Only a crash or a stop with
+//! The task accepts a request only while a node answers and any reader has a key. It then finishes all its records, even
+//! if the client has left. A request that was not accepted has given no event, so its client can repeat it. Only a crash or a stop with
 //! events in flight leaves a gap in the sequence numbers.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,6 @@ use std::sync::Arc;
 use cybermesh_client::submitter::{Fate, StreamState, Submitter};
 use cybermesh_client::{Counter, Pipeline, Place, UnsignedEvent, unused_seq};
 use cybermesh_ingest::source::Record;
-use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
@@ -21,7 +20,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::timeout_at;
 
 use crate::DirectSource;
+use crate::encryption::{BatchKeys, Encryptor, names};
 use crate::http_body::Records;
+use crate::mapping::Fields;
 
 /// A batch ends after 16,384 records, so that its events do not wait behind a flood of filtered records.
 const BATCH_RECORDS_MAX: usize = 16_384;
@@ -102,7 +103,7 @@ impl Report {
 
 /// An event that waits for its sequence number.
 struct Mapped {
-    fields: Event,
+    fields: Fields,
     /// The index of the record in its request.
     record: usize,
     report: watch::Sender<Report>,
@@ -148,7 +149,7 @@ impl Backlog {
         let room = pipeline.room();
         loop {
             self = blocking(move || self.fill(room)).await?;
-            let is_urgent = self.mapped.iter().any(|mapped| Place::of(&mapped.fields) == Place::Last);
+            let is_urgent = self.mapped.iter().any(|mapped| Place::of(&mapped.fields.event) == Place::Last);
             let is_closed = is_urgent || self.current.is_some() || self.mapped.len() >= room;
             let Some(until) = pipeline.gathers_until().filter(|_| !is_closed) else { return Ok(self) };
             let Ok(Some(request)) = timeout_at(until, self.requests.recv()).await else { return Ok(self) };
@@ -162,11 +163,13 @@ impl Backlog {
         room: usize,
         (kid, mut next_seq): (Kid, u64),
         state: &StreamState,
+        keys: &BatchKeys,
     ) -> (Vec<UnsignedEvent>, Vec<Mapped>) {
         let (mut events, mut batch) = (Vec::new(), Vec::new());
         for mapped in self.mapped.drain(..self.mapped.len().min(room)) {
-            let event = UnsignedEvent::new(mapped.fields.clone(), kid, self.source.stream, next_seq);
-            match event.and_then(|event| state.check(&event).map(|()| event)) {
+            match keys.number(mapped.fields.clone(), (kid, self.source.stream, next_seq), |event| {
+                state.check(event)
+            }) {
                 Ok(event) => {
                     next_seq = next_seq.saturating_add(1);
                     events.push(event);
@@ -197,6 +200,7 @@ impl Backlog {
 pub(crate) async fn submit_batches(
     source: Arc<DirectSource>,
     submitter: Submitter,
+    encryptor: Encryptor,
     mut counter: Counter,
     requests: mpsc::Receiver<Request>,
 ) -> Result<(), Failure> {
@@ -219,11 +223,14 @@ pub(crate) async fn submit_batches(
             }
             () = std::future::ready(()), if can_send => {}
         }
-        let state = pipeline.state().await;
+        let mut state = pipeline.state().await;
+        encryptor.wait(&mut state, Vec::new(), async || pipeline.state().await).await;
         backlog = backlog.gather(&pipeline).await?;
+        let names = names(backlog.mapped.iter().map(|mapped| &mapped.fields));
+        let keys = encryptor.wait(&mut state, names, async || pipeline.state().await).await;
         let highest_seq = state.stream.top;
         let first_seq = unused_seq(counter.next_seq, highest_seq);
-        let (events, batch) = backlog.number(pipeline.room(), (kid, first_seq), &state);
+        let (events, batch) = backlog.number(pipeline.room(), (kid, first_seq), &state, &keys);
         let Some(next_seq) = events.last().map(|last| last.seq.saturating_add(1)) else { continue };
         if first_seq != counter.next_seq {
             tracing::warn!(event = "gateway_numbers_skipped", source = source.name.as_str(), highest_seq);

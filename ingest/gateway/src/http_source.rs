@@ -164,7 +164,9 @@ fn not_found() -> Rejection {
 }
 
 fn busy() -> Rejection {
-    Rejection::unavailable("the nodes are unreachable or busy, and no record of this request gave an event")
+    Rejection::unavailable(
+        "the source is busy, or waits for the nodes or for a key; no record of this request gave an event",
+    )
 }
 
 /// Returns the most memory that a body can take while it is read and inflated.

@@ -24,6 +24,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
+use crate::encryption::{BatchKeys, names};
 use crate::{
     BacklogWatch, Batch, Checkpoint, Origin, STREAMS_MAX, Settings, Source, StartAt, Stream, StreamProgress,
     TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
@@ -44,6 +45,9 @@ pub trait GatewaySigner {
     /// Returns the ID of the signing key, and the newest known `deny` rules for it.
     fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyRules>), String>;
 
+    /// Returns the keys for a batch with these persons, or `None` if the source has to wait for them.
+    fn keys(&self, source: &Source, names: &[String]) -> Option<BatchKeys>;
+
     /// Signs consecutive events of one stream, and returns their encoded bundles.
     fn sign(&mut self, source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String>;
 
@@ -60,6 +64,9 @@ pub enum GatewayError {
     /// The signer could not sign or could not query the chain.
     #[error("{0}")]
     Signer(String),
+    /// A source waits for its reader's key or for the store of persons, and has logged that.
+    #[error("a source waits for its keys")]
+    NotReady,
     /// The source topics have more partitions than a key has streams. A restart does not help.
     #[error("the sources of one key have {0} partitions, and a key has {STREAMS_MAX} streams")]
     TooManyPartitions(usize),
@@ -207,15 +214,28 @@ impl<'a> Gateway<'a> {
         let mut draft = Draft::default();
         let mut dead_letters = Vec::new();
         let (start_us, mut spans) = (now_us(), Vec::new());
+        let mut mapped = Vec::new();
         for (tp, record) in batch {
             let Some(source) = self.settings.source(&tp.topic) else { continue };
+            mapped.push((source, source.mapping.events(&record), tp, record));
+        }
+        let mut keys = BTreeMap::new();
+        for source in &self.settings.sources {
+            let records = mapped.iter().filter(|(of, ..)| of.topic == source.topic);
+            if records.clone().next().is_some() {
+                let names = names(records.flat_map(|(_, events, ..)| events.iter().flatten()));
+                keys.insert(&source.topic, signer.keys(source, &names).ok_or(GatewayError::NotReady)?);
+            }
+        }
+        for (source, events, tp, mut record) in mapped {
+            let keys = keys.get(&source.topic).ok_or(GatewayError::NotReady)?;
             let Some(stream) = self.streams.get_mut(&tp) else { continue };
             let (producer, rules) = signer.producer(source).map_err(GatewayError::Signer)?;
-            let has_new_rules = stream.adopt(Origin::of_partition(producer, &source.mapping, &rules));
+            let has_new_rules = stream.adopt(Origin::of_partition(producer, &source.mapping, &rules, keys));
             if has_new_rules {
                 draft.checkpoints.insert(tp.clone(), (record.offset, Some(stream.checkpoint().clone())));
             }
-            let (events, refusal) = stream.next_events(&record, &source.mapping, &rules);
+            let (events, refusal) = stream.next_events(events, &source.mapping, &rules, keys);
             let checkpoint = stream.checkpoint().clone();
             let count = draft.events.values().map(Vec::len).fold(events.len(), usize::saturating_add);
             if has_new_rules || count as u64 > TRANSACTION_RECORDS_MAX {
@@ -226,6 +246,9 @@ impl<'a> Gateway<'a> {
             );
             draft.events.entry(tp.clone()).or_default().extend(events);
             if let Some(refusal) = refusal {
+                if source.mapping.reader().is_some() {
+                    record = Record { offset: record.offset, ..Record::default() };
+                }
                 let letter = dead_letter(&tp.topic, tp.partition, &record, &refusal);
                 draft.dead_letters.push((source.dead_letter_topic(), letter));
                 dead_letters.push((tp.clone(), record.offset, refusal));
@@ -312,7 +335,10 @@ impl<'a> Gateway<'a> {
             let Some(source) = self.settings.source(&tp.topic) else { continue };
             let number = source.stream(tp.partition).ok_or(GatewayError::TooManyPartitions(count))?;
             let (producer, rules) = signer.producer(source).map_err(GatewayError::Signer)?;
-            let origin = Origin::of_partition(producer, &source.mapping, &rules);
+            // Only the keys can confirm a checkpoint. The first commit fixes a new source's start, and must not wait.
+            let no_keys = || (!matches!(committed, Some((_, Some(_))))).then(BatchKeys::default);
+            let Some(keys) = signer.keys(source, &[]).or_else(no_keys) else { continue };
+            let origin = Origin::of_partition(producer, &source.mapping, &rules, &keys);
             let highest_seq = || {
                 let progress = signer.progress(source, number)?;
                 if progress.highest_seq == 0 && committed.is_none() && source.begin == StartAt::Newest {
@@ -328,8 +354,7 @@ impl<'a> Gateway<'a> {
         self.last_check = Some(Instant::now());
         if ready.len() < count {
             if is_first_attempt {
-                let note =
-                    "a stream has no checkpoint, so the gateway waits until the chain has decided its events";
+                let note = "a stream waits for its keys, or has no checkpoint and waits until its events are decided";
                 tracing::info!(event = "gateway_waiting", note);
                 // A restart or a rebalance during the wait must not move the start of a new source.
                 if !starts.is_empty() {

@@ -1,17 +1,23 @@
-//! The signing keys of the sources, each with the chain's `deny` rules for it.
+//! The signing keys of the sources, each with the chain's `deny` rules and readers for it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::submitter::{StreamState, first_recent_state};
-use cybermesh_client::{Counter, DenyRules, KeySigner, UnsignedEvent};
+use cybermesh_client::{Counter, DECISION_AGE_MS_MAX, DenyRules, KeySigner, UnsignedEvent};
+use cybermesh_proto::reader::Reader;
 use cybermesh_service::Failure;
+use cybermesh_service::persons::{PersonSettings, PersonStore};
+use cybermesh_service::time::now_ms;
+use prometheus::Registry;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::Settings;
+use crate::encryption::{Encryptor, Shared};
 
 /// Kafka sources and sockets learn of a changed policy within 5 s. The other sources read the policies for each batch.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,6 +32,8 @@ pub struct Start<'a> {
     pub open_key: &'a dyn Fn(&Path) -> Result<KeySigner, Failure>,
     /// The first sequence number of a socket that has no counter file.
     pub first_seq: Option<u64>,
+    /// The address for `/metrics`.
+    pub metrics: Option<SocketAddr>,
 }
 
 /// An open key.
@@ -46,6 +54,16 @@ impl Key {
     /// Returns the newest rules that a node has proven to this process.
     pub(crate) fn deny_rules(&self) -> Option<Arc<DenyRules>> {
         self.proven.borrow().as_ref().map(|state| Arc::clone(&state.deny_rules))
+    }
+
+    /// Returns the newest proven readers, or none if their proof is too old to rule out replaced keys.
+    pub(crate) fn readers(&self) -> Arc<BTreeMap<String, Reader>> {
+        match &*self.proven.borrow() {
+            Some(state) if now_ms().saturating_sub(state.decided_at_ms) <= DECISION_AGE_MS_MAX => {
+                Arc::clone(&state.readers)
+            }
+            _ => Arc::default(),
+        }
     }
 
     /// Signs events in bundles, by the newest proven rights.
@@ -79,21 +97,36 @@ impl Key {
     }
 }
 
-/// The open keys, by the setting `key` of their sources.
-pub(crate) struct Keys(BTreeMap<Option<PathBuf>, Arc<Key>>);
+/// The open keys, by the setting `key` of their sources, and what the sources share for encryption.
+pub(crate) struct Keys(BTreeMap<Option<PathBuf>, Arc<Key>>, Arc<Shared>);
 
 impl Keys {
-    /// Opens each key file once.
-    pub(crate) fn open(settings: &Settings, start: &Start<'_>) -> Result<Self, Failure> {
+    /// Opens each key file once, and the store if a source has `person`.
+    pub(crate) fn open(settings: &Settings, start: &Start<'_>, registry: &Registry) -> Result<Self, Failure> {
         let mut keys = BTreeMap::new();
         let of_topics = settings.sources.iter().map(|source| &source.key);
         for setting in settings.single_stream_keys().chain(of_topics).collect::<BTreeSet<_>>() {
             let file =
                 setting.as_ref().map_or_else(|| start.key_file.to_owned(), |file| start.folder.join(file));
-            let signer = Arc::new((start.open_key)(&file)?);
+            let readers = settings.readers.iter().cloned().collect();
+            let signer = Arc::new(KeySigner { readers, ..(start.open_key)(&file)? });
             keys.insert(setting.clone(), Arc::new(Key { file, signer, proven: watch::Sender::new(None) }));
         }
-        Ok(Self(keys))
+        let store = match &settings.persons {
+            _ if !settings.has_persons => None,
+            Some(table) => Some(PersonStore::open(&table.0, start.folder)?),
+            None => Some(PersonStore::open(&PersonSettings::default(), &start.key_file.with_file_name(""))?),
+        };
+        let shared = Shared::new(&settings.tenant, store, registry).map_err(|error| {
+            Failure::usage(format!("cannot register the metrics: {error}"), "report this as a bug")
+        })?;
+        Ok(Self(keys, Arc::new(shared)))
+    }
+
+    /// Returns the encryptor of a source with this key, name and `encrypt_for`.
+    pub(crate) fn encryptor(&self, key: &Key, source: &str, reader: Option<&str>) -> Encryptor {
+        let (signer, shared) = (Arc::clone(&key.signer), Arc::clone(&self.1));
+        Encryptor { source: source.to_owned(), reader: reader.map(str::to_owned), signer, shared }
     }
 
     /// Returns the key of a source with this setting.

@@ -1,7 +1,7 @@
 //! The gateway turns unsigned records into events, for detectors that cannot sign.
 //!
 //! ```text
-//!   record ─▶ Mapping (fields) ─▶ Stream (sequence number) ─▶ event, to be bundled and sent
+//!   record ─▶ Mapping (fields) ─▶ BatchKeys (sequence number, encryption) ─▶ event, to be bundled and sent
 //!                ├─ filtered ─▶ counted, and uses no sequence number
 //!                └─ invalid or denied ─▶ dead letter, which uses no sequence number
 //! ```
@@ -18,6 +18,7 @@ mod cursor;
 mod dead_stream;
 mod direct;
 mod document;
+mod encryption;
 mod http_body;
 mod http_queue;
 mod http_rejection;
@@ -26,6 +27,7 @@ mod kafka_source;
 mod keys;
 mod log_source;
 mod mapping;
+mod person;
 mod redis_entry;
 mod redis_source;
 mod rules;
@@ -43,13 +45,14 @@ pub(crate) use batch::Batch;
 
 pub use cybermesh_client::{DenyRules, UnsignedEvent};
 pub use dead_stream::{DeadEntry, DeadStream};
+pub use encryption::BatchKeys;
 pub use kafka_source::{Gateway, GatewayError, GatewaySigner};
 pub use keys::Start;
 pub use log_source::{DeadLine, dead_line_files};
-pub use mapping::{Filter, Mapped, Mapping, RECORD_EVENTS_MAX};
+pub use mapping::{Fields, Filter, Mapped, Mapping, RECORD_EVENTS_MAX};
 pub use rules::{PRESETS, Preset};
 pub use serve::serve;
-pub use settings::{RedisAccess, ServerTls, Settings};
+pub use settings::{RedisAccess, ServerTls, Settings, ShortOptions};
 pub use source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, Transport};
 pub use stream::{
     BacklogWatch, Checkpoint, Origin, ResumePoint, StartAt, Stream, StreamProgress, TRANSACTION_RECORDS_MAX,

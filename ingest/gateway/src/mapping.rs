@@ -1,7 +1,7 @@
 //! Maps a record to the fields of its events, except producer, stream and sequence number.
 //!
 //! ```text
-//!   bytes ─▶ JSON or `patterns` ─▶ `when` ─▶ `each` ─▶ templates ─▶ transforms ─▶ cut to fit
+//!   bytes ─▶ JSON or `patterns` ─▶ `when` ─▶ `each` ─▶ `person` ─▶ templates ─▶ transforms ─▶ cut to fit
 //! ```
 //!
 //! **Guarantees**: mappings with the same fingerprint give the same bytes for the same record. No text in a record
@@ -12,24 +12,27 @@ use std::fmt;
 use std::sync::Arc;
 
 use cybermesh_ingest::source::Record;
+use cybermesh_keys::PersonSecret;
 use cybermesh_mapping::{MappingError, Scope, Transforms, Versioned};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
 use cybermesh_proto::message::text_is_clean;
+use cybermesh_proto::reader::OVERHEAD_MAX;
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::traces::TRACEPARENT;
+use cybermesh_service::traces::{TRACEPARENT, parse_traceparent};
 use ipnet::IpNet;
 use serde_json::Value;
 use tz::TimeZone;
 
 use crate::document::{Document, Parser};
+use crate::person::PersonPaths;
 use crate::rules::{Field, Rules};
 use crate::tally::Tally;
 use crate::times::parse_time;
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 /// A record gives at most 16 events, an eighth of a transaction. `each` ignores further items.
 pub const RECORD_EVENTS_MAX: usize = 16;
 /// All fields of a mapped event but its payload take less than 4 KiB.
@@ -58,6 +61,45 @@ pub enum Mapped {
     Filtered(Filter),
 }
 
+/// An event without its number. Only [`BatchKeys::number`](crate::BatchKeys::number) makes an event of it.
+#[derive(Clone, Debug)]
+pub struct Fields {
+    pub(crate) event: Event,
+    /// Whether the payload must be encrypted.
+    pub(crate) is_secret: bool,
+    pub(crate) read_at_ms: u64,
+    /// The record of a person, and the index of this event.
+    person: Option<(Arc<PersonalRecord>, usize)>,
+}
+
+/// A record that is mapped again once its person's pseudonym is known. One call to the store then serves a whole batch.
+#[derive(Debug)]
+struct PersonalRecord {
+    name: String,
+    record: Record,
+    mapping: Mapping,
+}
+
+impl Fields {
+    pub(crate) const fn new(event: Event, is_secret: bool, read_at_ms: u64) -> Self {
+        Self { event, is_secret, read_at_ms, person: None }
+    }
+
+    /// Returns the canonical name of the event's person.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.person.as_ref().map(|(personal, _)| personal.name.as_str())
+    }
+
+    pub(crate) fn into_event(self, pseudonym: Option<&str>) -> Result<Event, Refusal> {
+        let Some((personal, index)) = self.person else { return Ok(self.event) };
+        let event = match personal.mapping.map(&personal.record, pseudonym)?.0 {
+            Mapped::Events(events) => events.into_iter().nth(index),
+            Mapped::Filtered(_) => None,
+        };
+        event.ok_or_else(|| invalid(Field::EntityValue, "depends on the letters of the pseudonym"))
+    }
+}
+
 /// The reason why a record gives no event.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Filter {
@@ -83,8 +125,9 @@ impl fmt::Display for Filter {
 #[derive(Clone, Debug)]
 pub struct Mapping {
     site: Arc<Site>,
-    rules: Rules,
-    parser: Parser,
+    rules: Arc<Rules>,
+    parser: Arc<Parser>,
+    person: PersonPaths,
     fingerprint: String,
     tally: Arc<Tally>,
 }
@@ -100,9 +143,10 @@ impl Mapping {
         let hash = sha256(&[&[VERSION], &inputs.map_err(|error| error.to_string())?]).to_string();
         let fingerprint = hash.chars().take(16).collect();
         Ok(Self {
-            parser: Parser::new(&rules)?,
+            parser: Arc::new(Parser::new(&rules)?),
+            person: PersonPaths::new(rules.person_paths())?,
             site,
-            rules,
+            rules: Arc::new(rules),
             fingerprint,
             tally: Arc::new(Tally::new(source)),
         })
@@ -114,6 +158,11 @@ impl Mapping {
         self.fingerprint.clone()
     }
 
+    /// Returns the value of `encrypt_for`. With a reader, no dead letter may contain a part of its record.
+    pub(crate) fn reader(&self) -> Option<&str> {
+        self.rules.encrypt_for.as_deref()
+    }
+
     /// Returns the counts of [`Self::events`].
     #[must_use]
     pub fn tally(&self) -> &Tally {
@@ -122,29 +171,43 @@ impl Mapping {
 
     /// Maps a record of the running source: counts it, and warns if its time is implausible. A filtered record gives
     /// no event.
-    pub fn events(&self, record: &Record) -> Result<Vec<Event>, Refusal> {
-        let events = self.explain(record).map(|mapped| match mapped {
-            Mapped::Events(events) => events,
-            Mapped::Filtered(_) => Vec::new(),
-        });
-        self.tally.count(events.as_ref().ok().map(Vec::len));
-        if let Ok([first, ..]) = events.as_deref() {
+    pub fn events(&self, record: &Record) -> Result<Vec<Fields>, Refusal> {
+        let (mapped, name) = self.map(record, None).inspect_err(|_| self.tally.count(None))?;
+        let events = if let Mapped::Events(events) = mapped { events } else { Vec::new() };
+        self.tally.count(Some(events.len()));
+        if let Some(first) = events.first() {
             self.tally.check_clock(first.created_at_ms, record.time_ms);
         }
-        events
+        let personal =
+            name.map(|name| Arc::new(PersonalRecord { name, record: record.clone(), mapping: self.clone() }));
+        let fields = events.into_iter().enumerate().map(|(index, event)| Fields {
+            person: personal.clone().map(|personal| (personal, index)),
+            ..Fields::new(event, self.reader().is_some(), record.time_ms)
+        });
+        Ok(fields.collect())
     }
 
-    /// Maps a record without side effects. Producer, stream and sequence number are left unset.
+    /// Maps a record without side effects. Producer, stream and sequence number are left unset, the payload is not
+    /// encrypted, and a person's pseudonym is an example.
     pub fn explain(&self, record: &Record) -> Result<Mapped, Refusal> {
+        Ok(self.map(record, None)?.0)
+    }
+
+    /// Maps a record with this pseudonym, or with an example. Also returns the name of the record's person.
+    pub(crate) fn map(
+        &self,
+        record: &Record,
+        pseudonym: Option<&str>,
+    ) -> Result<(Mapped, Option<String>), Refusal> {
         let Some(document) = self.parser.parse(record)? else {
-            return Ok(Mapped::Filtered(Filter::Patterns));
+            return Ok((Mapped::Filtered(Filter::Patterns), None));
         };
         let home_networks = self.site.home_networks.as_slice();
         let scope = Scope { variables: &[("record", &document.value)], home_networks };
         if let Some(when) = &self.rules.when
             && !when.holds(&scope).map_err(|error| failed("when", &error))?
         {
-            return Ok(Mapped::Filtered(Filter::When));
+            return Ok((Mapped::Filtered(Filter::When), None));
         }
         let items = match self.rules.each.as_ref().map(|each| each.value(&scope)) {
             None => vec![Value::Null],
@@ -153,28 +216,37 @@ impl Mapping {
             Some(Ok(Some(_))) => return Err(invalid("each", "is not a list")),
             Some(Err(error)) => return Err(failed("each", &error)),
         };
+        let name = self.person.name(&document.value);
+        let replaced = name.as_ref().map(|name| match pseudonym {
+            Some(pseudonym) => self.person.replaced(&document.value, pseudonym),
+            None => self
+                .person
+                .replaced(&document.value, &PersonSecret::from_bytes([0; 32]).derive(name).pseudonym()),
+        });
         let mut events = Vec::new();
         for item in items.iter().take(RECORD_EVENTS_MAX) {
             let scope = Scope { variables: &[("record", &document.value), ("item", item)], home_networks };
-            events.extend(self.event(&scope, &document, record)?);
+            let shown = replaced.as_ref().unwrap_or(&document.value);
+            let texts = Scope { variables: &[("record", shown), ("item", item)], home_networks };
+            let Some(mut event) = self.event(&scope, &texts, record)? else { continue };
+            self.add_content(&mut event, &texts, &document, replaced.as_ref())?;
+            events.push(event);
         }
-        Ok(if events.is_empty() { Mapped::Filtered(Filter::NoSubject) } else { Mapped::Events(events) })
+        Ok((
+            if events.is_empty() { Mapped::Filtered(Filter::NoSubject) } else { Mapped::Events(events) },
+            name,
+        ))
     }
 
-    /// Returns the event of one item, unless the item has no subject.
-    fn event(
-        &self,
-        scope: &Scope<'_>,
-        document: &Document<'_>,
-        record: &Record,
-    ) -> Result<Option<Event>, Refusal> {
-        let subject = self.text(Field::EntityValue, scope)?;
+    /// Returns the event of one item, unless the item has no subject. In `texts`, the record has the pseudonym.
+    fn event(&self, scope: &Scope<'_>, texts: &Scope<'_>, record: &Record) -> Result<Option<Event>, Refusal> {
+        let subject = self.text(Field::EntityValue, texts)?;
         if subject.is_empty() {
             return Ok(None);
         }
         let mut trace = Trace {
-            correlation_id: cleaned(self.text(Field::CorrelationId, scope)?),
-            traceparent: cleaned(self.text(Field::Traceparent, scope)?),
+            correlation_id: cleaned(self.text(Field::CorrelationId, texts)?),
+            traceparent: cleaned(self.text(Field::Traceparent, texts)?),
             ..Trace::default()
         };
         if trace.traceparent.is_empty()
@@ -182,17 +254,17 @@ impl Mapping {
         {
             trace.traceparent = cleaned(String::from_utf8_lossy(header).into_owned());
         }
-        if trace.traceparent.len() != TRACEPARENT_BYTES || !trace.traceparent.is_ascii() {
+        if trace.traceparent.len() != TRACEPARENT_BYTES || parse_traceparent(&trace.traceparent).is_none() {
             trace.traceparent.clear();
         }
-        let resource = self.text(Field::Resource, scope)?;
-        let mut event = Event {
+        let resource = self.text(Field::Resource, texts)?;
+        let event = Event {
             r#type: self.text(Field::Type, scope)?,
             schema_version: self.number(Field::SchemaVersion, scope)?.unwrap_or(1),
             network: self.site.network.clone(),
             tenant: self.site.tenant.clone(),
             created_at_ms: self.created_at_ms(scope, record.time_ms)?,
-            entity_kind: self.text(Field::EntityKind, scope)?,
+            entity_kind: self.text(Field::EntityKind, texts)?,
             entity_value: escaped(&subject),
             resource: if matches!(resource.split_once(':'), Some(("urn", rest)) if !rest.is_empty()) {
                 cleaned(resource)
@@ -202,23 +274,23 @@ impl Mapping {
             severity_id: self.number(Field::SeverityId, scope)?.unwrap_or(0),
             confidence_bp: self.number(Field::ConfidenceBp, scope)?.unwrap_or(0),
             trace: (trace != Trace::default()).then_some(trace),
-            device_id: cleaned(self.text(Field::DeviceId, scope)?),
+            device_id: cleaned(self.text(Field::DeviceId, texts)?),
             layer: self.number(Field::Layer, scope)?.unwrap_or(0),
             clearance: self.number(Field::Clearance, scope)?.unwrap_or(0),
             tlp: self.tlp(scope)?,
-            title: cleaned(self.text(Field::Title, scope)?),
+            title: cleaned(self.text(Field::Title, texts)?),
             ..Event::default()
         };
-        self.add_content(&mut event, scope, document)?;
         Ok(Some(event))
     }
 
-    /// Sets labels and payload, in the schema version that the source asks for.
+    /// Sets labels and payload, in the schema version that the source asks for. `replaced` is the record with the pseudonym.
     fn add_content(
         &self,
         event: &mut Event,
         scope: &Scope<'_>,
         document: &Document<'_>,
+        replaced: Option<&Value>,
     ) -> Result<(), Refusal> {
         let mut labels = BTreeMap::new();
         for (name, template) in &self.rules.labels {
@@ -229,11 +301,25 @@ impl Mapping {
         let migrated;
         let mut payload = document.text.as_bytes();
         if let Some(schema) = self.rules.schema.filter(|schema| *schema != event.schema_version) {
-            let data = if document.is_data { document.value.get("data") } else { Some(&document.value) };
-            let old =
-                Versioned { version: event.schema_version, data: data.cloned().unwrap_or_default(), labels };
-            let new = self.site.transforms.migrate(&event.r#type, old, schema);
-            let new = new.map_err(|error| failed("schema", &error))?;
+            let migrate = |record: &Value| {
+                let data = if document.is_data { record.get("data") } else { Some(record) };
+                let (data, labels) = (data.cloned().unwrap_or_default(), labels.clone());
+                let old = Versioned { version: event.schema_version, data, labels };
+                // The error quotes the type and the version, which may come from the record.
+                self.site.transforms.migrate(&event.r#type, old, schema).map_err(|error| {
+                    match self.reader() {
+                        Some(_) => invalid(
+                            "schema",
+                            "failed; `cybermesh gateway check` without `encrypt_for` says why",
+                        ),
+                        None => failed("schema", &error),
+                    }
+                })
+            };
+            let mut new = migrate(&document.value)?;
+            if let Some(replaced) = replaced {
+                new.labels = migrate(replaced)?.labels;
+            }
             migrated = new.data.to_string();
             (event.schema_version, labels) = (new.version, new.labels);
             (content_type, payload) = ("application/json", migrated.as_bytes());
@@ -241,7 +327,8 @@ impl Mapping {
         let room = if self.rules.payload == Some(false) {
             0
         } else {
-            self.site.event_bytes.saturating_sub(HEADER_BYTES_MAX)
+            let overhead = if self.reader().is_some() { OVERHEAD_MAX } else { 0 };
+            self.site.event_bytes.saturating_sub(HEADER_BYTES_MAX).saturating_sub(overhead)
         };
         if let Some((start, [_, ..])) = payload.split_at_checked(room) {
             (content_type, payload) = ("application/octet-stream", start);

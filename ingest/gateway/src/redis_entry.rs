@@ -129,9 +129,9 @@ mod tests {
             let fields = vec![(b"port".to_vec(), b"22".to_vec()), (b"host".to_vec(), host.to_vec())];
             Entry { id: Position(5, 0), fields }.map(&mapping).1
         };
-        let event = map(b"b").unwrap().remove(0);
+        let event = map(b"b").unwrap().remove(0).event;
         assert_eq!((&event.payload[..], event.created_at_ms), (&br#"{"host":"b","port":"22"}"#[..], 5));
-        assert_eq!(map(b"\xff").unwrap()[0].entity_value, r"\u{fffd}");
+        assert_eq!(map(b"\xff").unwrap()[0].event.entity_value, r"\u{fffd}");
     }
 
     fn entry_of(fields: usize, value_bytes: usize) -> Entry {

@@ -24,6 +24,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, ParsingError, RedisError, Value};
 
 use crate::cursor::{Cursor, Outcome, Position, first_batch};
+use crate::encryption::Encryptor;
 use crate::redis_entry::{Entry, next_count, parse_entries, parse_id};
 use crate::{DirectSource, Origin, StartAt};
 
@@ -72,7 +73,7 @@ pub(super) struct Reading {
 /// The reader of one Redis stream.
 pub(super) struct RedisSource {
     source: Arc<DirectSource>,
-    signer: Arc<KeySigner>,
+    encryptor: Encryptor,
     submitter: Submitter,
     reading: Reading,
     /// The name of the Redis stream.
@@ -96,11 +97,11 @@ fn consumer_prefix(signer: &KeySigner) -> String {
 impl RedisSource {
     pub(super) fn new(
         source: Arc<DirectSource>,
-        signer: Arc<KeySigner>,
+        encryptor: Encryptor,
         reading: Reading,
         event_stream: u32,
     ) -> Self {
-        let stream = source.name.clone();
+        let (stream, signer) = (source.name.clone(), Arc::clone(&encryptor.signer));
         let consumer = format!("{}{event_stream}", consumer_prefix(&signer));
         let key = match &reading.consumer_group {
             Some(group) => format!("cybermesh:gateway:{}:{stream}:{group}:{consumer}", reading.group),
@@ -109,11 +110,11 @@ impl RedisSource {
         // Another `number` gives other events, as another mapping does.
         let mapping = format!("{}/{event_stream}", source.mapping.fingerprint());
         let origin = Origin { producer: signer.kid(), mapping };
-        let submitter = Submitter::new(Arc::clone(&signer), &stream, event_stream);
+        let submitter = Submitter::new(signer, &stream, event_stream);
         let (has_resumed, count) = (false, 1);
         Self {
             source,
-            signer,
+            encryptor,
             submitter,
             reading,
             stream,
@@ -183,8 +184,13 @@ impl RedisSource {
         self.count = next_count(self.count, &entries);
         let source = Arc::clone(&self.source);
         let map = move || (first_batch(entries.iter().map(|entry| entry.map(&source.mapping))), entries);
-        let (mapped, entries) = blocking(map).await?;
-        let plan = cursor.plan_with(&mut self.submitter, (&self.source, self.event_stream), mapped).await;
+        let (mapped, mut entries) = blocking(map).await?;
+        if self.source.mapping.reader().is_some() {
+            entries.iter_mut().for_each(|entry| entry.fields.clear());
+        }
+        let plan = cursor
+            .plan_with(&mut self.submitter, &self.encryptor, (&self.source, self.event_stream), mapped)
+            .await;
         let before = plan.before.clone();
         if before == cursor || self.swap(connection, Some(&cursor), &before, Vec::new()).await? {
             let outcome = plan.settle(&mut self.submitter, &self.stream).await?;
@@ -246,11 +252,12 @@ impl RedisSource {
         let Some((_, owner, ..)) = pending.first() else { return Ok(false) };
         let consumer = String::from_utf8_lossy(owner).into_owned();
         tracing::warn!(event = "gateway_takeover", source = self.stream.as_str(), consumer);
-        if let Some(Ok(event_stream)) = consumer.strip_prefix(&consumer_prefix(&self.signer)).map(str::parse)
+        if let Some(Ok(event_stream)) =
+            consumer.strip_prefix(&consumer_prefix(&self.encryptor.signer)).map(str::parse)
         {
             // The consumer may have sent events already, which only its own numbers reproduce.
-            let (source, signer) = (Arc::clone(&self.source), Arc::clone(&self.signer));
-            let mut dead = Self::new(source, signer, self.reading.clone(), event_stream);
+            let (source, encryptor) = (Arc::clone(&self.source), self.encryptor.clone());
+            let mut dead = Self::new(source, encryptor, self.reading.clone(), event_stream);
             while dead.process_batch(connection).await?.is_none() {}
         } else {
             let ids: Vec<_> = pending.iter().filter(|entry| entry.1 == *owner).map(|(id, ..)| id).collect();

@@ -9,6 +9,8 @@ use cybermesh_proto::limits::LABELS_MAX;
 use cybermesh_service::toml_error;
 use serde::{Deserialize, Serialize};
 
+use crate::person::PersonSetting;
+
 /// The ready mapping for one detector.
 #[derive(Clone, Copy, Debug)]
 pub struct Preset {
@@ -39,6 +41,11 @@ impl Preset {
             format!("no preset has the name {name}; choose one of {names}")
         };
         PRESETS.into_iter().find(|preset| preset.name == name).ok_or_else(unknown)
+    }
+
+    pub(crate) fn rules(self) -> Result<Rules, String> {
+        toml::from_str(self.text)
+            .map_err(|error| format!("the preset {}, {}", self.name, toml_error(self.text, &error)))
     }
 }
 
@@ -86,6 +93,9 @@ pub(crate) struct Rules {
     pub(crate) schema: Option<u32>,
     /// Whether the record becomes the event's payload.
     pub(crate) payload: Option<bool>,
+    /// The reader for which each payload is encrypted.
+    pub(crate) encrypt_for: Option<String>,
+    pub(crate) person: Option<PersonSetting>,
     pub(crate) event: BTreeMap<Field, Template>,
     pub(crate) labels: BTreeMap<String, Template>,
 }
@@ -93,8 +103,7 @@ pub(crate) struct Rules {
 impl Rules {
     /// Takes each key that these rules lack from a preset.
     pub(crate) fn over(self, preset: Preset) -> Result<Self, String> {
-        let base: Self = toml::from_str(preset.text)
-            .map_err(|error| format!("the preset {}, {}", preset.name, toml_error(preset.text, &error)))?;
+        let base = preset.rules()?;
         Ok(Self {
             patterns: self.patterns.or(base.patterns),
             cloudevents: self.cloudevents.or(base.cloudevents),
@@ -102,21 +111,32 @@ impl Rules {
             each: self.each.or(base.each),
             schema: self.schema.or(base.schema),
             payload: self.payload.or(base.payload),
+            encrypt_for: self.encrypt_for,
+            // The paths of a preset apply only to a source with `person`.
+            person: self.person.map(|own| own.with_preset(base.person)),
             event: base.event.into_iter().chain(self.event).collect(),
             labels: base.labels.into_iter().chain(self.labels).collect(),
         })
     }
 
+    pub(crate) fn person_paths(&self) -> &[String] {
+        self.person.as_ref().map(PersonSetting::paths).unwrap_or_default()
+    }
+
     /// Returns the texts of all expressions and templates.
     pub(crate) fn texts(&self) -> Vec<String> {
         let templates = self.event.values().chain(self.labels.values()).map(Template::to_string);
-        self.when.iter().chain(&self.each).map(Expression::to_string).chain(templates).collect()
+        let expressions = self.when.iter().chain(&self.each).map(Expression::to_string);
+        expressions.chain(templates).chain(self.person_paths().iter().cloned()).collect()
     }
 
     /// Refuses rules that could map no record.
     pub(crate) fn check(&self) -> Result<(), String> {
         if let Some(missing) = REQUIRED.iter().find(|field| !self.event.contains_key(field)) {
             return Err(format!("{missing} has no value; set it in [source.event], or name a `preset`"));
+        }
+        if self.person.is_some() && (self.encrypt_for.is_none() || self.person_paths().is_empty()) {
+            return Err("`person` needs `encrypt_for`, and a path unless its preset has one".into());
         }
         if self.labels.len() > LABELS_MAX {
             return Err(format!("an event has at most {LABELS_MAX} labels"));

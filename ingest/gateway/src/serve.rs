@@ -10,15 +10,18 @@ use cybermesh_client::submitter::first_recent_state;
 use cybermesh_client::{DenyRules, UnsignedEvent};
 use cybermesh_ingest::kafka::{Connection, TopicSpec, ensure_topics, is_embedded};
 use cybermesh_proto::Kid;
+use cybermesh_service::metrics::start_alone;
 use cybermesh_service::process::{block_on, runtime, shutdown_signal};
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
+use prometheus::Registry;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};
 
 use crate::direct;
+use crate::encryption::BatchKeys;
 use crate::keys::{Key, Keys, Start};
 use crate::{Gateway as Member, GatewayError, GatewaySigner, Settings, Source, StreamProgress};
 
@@ -40,12 +43,16 @@ struct Service<'a> {
 
 /// Runs all sources until a shutdown signal arrives. `connection` is needed for the Kafka sources.
 pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<'_>) -> Result<(), Failure> {
-    let keys = Keys::open(settings, start)?;
-    // The gateway serves no metrics, so only its log counts the dropped spans.
-    traces::start(&[("service.name", "cybermesh-gateway")], &Default::default())?;
+    let registry = Registry::new();
+    let keys = Keys::open(settings, start, &registry)?;
+    traces::start(&[("service.name", "cybermesh-gateway")], &registry)?;
     let no_number = |error: getrandom::Error| Failure::file(Path::new("random numbers"), &error.into());
     let id = format!("{}-{:016x}", settings.group, getrandom::u64().map_err(no_number)?);
     let runtime = runtime()?;
+    if let Some(address) = start.metrics {
+        let address = start_alone(address, &runtime, registry)?;
+        tracing::info!(event = "gateway_metrics", address);
+    }
     let kafka = connection.map(|connection| Service { settings, connection, id, runtime: &runtime });
     let ended = run_sources(settings, &keys, start, &runtime, kafka);
     traces::flush();
@@ -134,6 +141,7 @@ impl Service<'_> {
                     let remedy = "give some sources another `key`";
                     return Err(Failure::usage(error.to_string(), remedy));
                 }
+                Err(GatewayError::NotReady) => {}
                 Err(error) => tracing::warn!(event = "gateway_retry", %error),
             }
             if shutdown.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {
@@ -189,6 +197,11 @@ impl GatewaySigner for &Keys {
     fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
         let key = key_of(self, source)?;
         Ok((key.signer.kid(), key.deny_rules().ok_or("no node has proven the policies yet")?))
+    }
+
+    fn keys(&self, source: &Source, names: &[String]) -> Option<BatchKeys> {
+        let key = key_of(self, source).ok()?;
+        self.encryptor(key, &source.topic, source.mapping.reader()).keys(&key.readers(), names).ok()
     }
 
     fn sign(&mut self, source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {

@@ -8,12 +8,14 @@ use std::sync::Arc;
 use cybermesh_mapping::{Expression, Template, Transforms};
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
+use cybermesh_proto::scope::is_short_name;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::toml_error;
 use ipnet::IpNet;
 use serde::Deserialize;
 
 use crate::mapping::{Mapping, Site};
+use crate::person::{PersonSetting, PersonsTable};
 use crate::rules::{Field, Preset, Rules};
 use crate::source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, Transport};
 use crate::stream::StartAt;
@@ -48,6 +50,24 @@ pub struct Settings {
     pub listen: Option<SocketAddr>,
     /// The TLS files of that address.
     pub tls: Option<ServerTls>,
+    /// The readers that the sources name in `encrypt_for`.
+    pub(crate) readers: BTreeSet<String>,
+    /// Whether a source has `person`.
+    pub(crate) has_persons: bool,
+    pub(crate) persons: Option<PersonsTable>,
+}
+
+/// The options that apply to all sources of [`Settings::from_presets`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ShortOptions<'a> {
+    /// The value of `home_networks`.
+    pub home_networks: &'a [IpNet],
+    /// The value of `time_zone`.
+    pub time_zone: Option<&'a str>,
+    /// The value of `encrypt_for`.
+    pub encrypt_for: Option<&'a str>,
+    /// Whether each preset that knows its person gets `person = true`.
+    pub pseudonyms: bool,
 }
 
 /// The files with which the gateway authenticates to Redis.
@@ -91,6 +111,8 @@ struct File {
     redis_access: RedisAccess,
     listen: Option<SocketAddr>,
     tls: Option<ServerTls>,
+    encrypt_for: Option<String>,
+    persons: Option<PersonsTable>,
     source: Vec<SourceTable>,
     #[serde(default)]
     transform: Transforms,
@@ -122,6 +144,8 @@ struct SourceTable {
     each: Option<Expression>,
     schema: Option<u32>,
     payload: Option<bool>,
+    encrypt_for: Option<String>,
+    person: Option<PersonSetting>,
     #[serde(default)]
     event: BTreeMap<Field, Template>,
     #[serde(default)]
@@ -152,8 +176,12 @@ impl SourceTable {
         let selects = self.patterns.is_some() || self.when.is_some() || self.each.is_some();
         let fills = self.schema.is_some()
             || self.payload.is_some()
+            || self.person.is_some()
             || !self.event.is_empty()
             || !self.labels.is_empty();
+        if self.encrypt_for.as_deref().is_some_and(|reader| !is_short_name(reader)) {
+            return Err("`encrypt_for` must be the name of a reader, such as soc".into());
+        }
         let misplaced = [
             (self.to.is_some() && self.topic.is_none(), "`to` applies only to a Kafka topic"),
             (
@@ -217,21 +245,23 @@ impl Settings {
     pub fn from_presets(
         network: &str,
         tenant: &str,
-        home_networks: &[IpNet],
-        time_zone: Option<&str>,
+        options: &ShortOptions<'_>,
         sources: &[(&str, &str)],
     ) -> Result<Self, Refusal> {
         let invalid = |why: String| Refusal::new(Code::ConfigField, why);
         let mut file = File {
             network: network.to_owned(),
             tenant: tenant.to_owned(),
-            home_networks: home_networks.iter().map(IpNet::to_string).collect(),
-            time_zone: time_zone.map(str::to_owned),
+            home_networks: options.home_networks.iter().map(IpNet::to_string).collect(),
+            time_zone: options.time_zone.map(str::to_owned),
+            encrypt_for: options.encrypt_for.map(str::to_owned),
             ..File::default()
         };
         for &(name, place) in sources {
-            let number = Preset::named(name).map_err(invalid)?.number;
+            let preset = Preset::named(name).map_err(invalid)?;
+            let (number, person) = (preset.number, preset.rules().map_err(invalid)?.person);
             let mut table = SourceTable { number, preset: Some(name.to_owned()), ..SourceTable::default() };
+            table.person = person.filter(|_| options.pseudonyms);
             match (name, place) {
                 ("crowdsec", _) => {
                     file.listen = Some(place.parse().map_err(|_| {
@@ -245,6 +275,9 @@ impl Settings {
                 _ => table.file = Some(place.to_owned()),
             }
             file.source.push(table);
+        }
+        if options.pseudonyms && file.source.iter().all(|table| table.person.is_none()) {
+            return Err(invalid("--pseudonyms needs a preset with user names: sshd, wazuh or falco".into()));
         }
         Self::new(file).map_err(invalid)
     }
@@ -275,10 +308,18 @@ impl Settings {
             redis_access: file.redis_access,
             listen: file.listen,
             tls: file.tls,
+            readers: BTreeSet::new(),
+            has_persons: file.source.iter().any(|table| table.person.is_some()),
+            persons: file.persons,
         };
+        if settings.persons.is_some() && !settings.has_persons {
+            return Err("[persons] needs a source with `person`".into());
+        }
         let mut names = BTreeSet::new();
         let mut numbers = BTreeMap::new();
-        for table in file.source {
+        for mut table in file.source {
+            table.encrypt_for = table.encrypt_for.or_else(|| file.encrypt_for.clone());
+            settings.readers.extend(table.encrypt_for.clone());
             let name = table.name()?;
             if !names.insert(name.clone()) {
                 return Err(format!("two sources have the same topic, stream or path: {name}"));
@@ -312,7 +353,7 @@ impl Settings {
         url: Option<&RedisUrl>,
     ) -> Result<(), String> {
         table.check()?;
-        let (number, key) = (table.number, table.key.take());
+        let (number, key, encrypt_for) = (table.number, table.key.take(), table.encrypt_for.take());
         let stream = number.saturating_mul(STREAMS_MAX);
         if table.socket.is_some() {
             let types = table.types.unwrap_or_else(|| vec!["*".to_owned()]);
@@ -320,7 +361,15 @@ impl Settings {
                 return Err("`types` must list patterns such as Entity.Action.v1, Entity.* or *".into());
             }
             let (group_access, counter) = (table.group_access.unwrap_or(false), table.counter);
-            self.sockets.push(SocketSource { path: name.into(), stream, types, group_access, counter, key });
+            self.sockets.push(SocketSource {
+                path: name.into(),
+                stream,
+                types,
+                encrypt_for,
+                group_access,
+                counter,
+                key,
+            });
             return Ok(());
         }
         let mut rules = Rules {
@@ -330,6 +379,8 @@ impl Settings {
             each: table.each.take(),
             schema: table.schema,
             payload: table.payload,
+            encrypt_for,
+            person: table.person.take(),
             event: std::mem::take(&mut table.event),
             labels: std::mem::take(&mut table.labels),
         };

@@ -38,6 +38,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::SocketSource;
+use crate::encryption::Encryptor;
 use crate::keys::Key;
 
 /// A socket serves 64 connections, whose requests take 24 MiB at most. Further clients wait in the socket's queue.
@@ -48,6 +49,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The gateway's key with the counter of one stream.
 pub(super) struct StreamSigner {
     pub(super) key: Arc<Key>,
+    pub(super) encryptor: Encryptor,
     pub(super) source: SocketSource,
     /// The network and the tenant of an event that names none.
     pub(super) defaults: [(&'static str, String); 2],
@@ -71,7 +73,15 @@ impl StreamSigner {
             let what = format!("this socket does not sign the type {event_type}");
             return Err(Failure::usage(what, "list the type in `types` of the source"));
         }
-        Draft::from_value(Value::Object(fields))
+        Draft::from_value(Value::Object(fields)).map_err(|failure| self.unquoted(failure))
+    }
+
+    /// Drops the parser's words if the source encrypts, because they quote a misplaced payload.
+    fn unquoted(&self, failure: Failure) -> Failure {
+        match self.source.encrypt_for {
+            Some(_) => Failure::usage("invalid event JSON", "`cybermesh event sign` names the mistake"),
+            None => failure,
+        }
     }
 
     /// Signs the events of an event file without streams and sequence numbers, as one bundle.
@@ -83,12 +93,13 @@ impl StreamSigner {
             let invalid = |error| {
                 Failure::usage(format!("invalid event JSON: {error}"), "send JSON objects, in no array")
             };
-            drafts.push(self.complete(fields.map_err(invalid)?, next_seq)?);
+            drafts.push(self.complete(fields.map_err(|error| self.unquoted(invalid(error)))?, next_seq)?);
             next_seq = next_seq.saturating_add(1);
         }
         // A socket also works without a node. The chain applies the rules in any case.
         let rules = self.key.deny_rules().unwrap_or_default();
-        let bundle = Draft::sign(drafts, &self.key.signer.keys, &rules)?;
+        let keys = self.encryptor.keys(&self.key.readers(), &[])?;
+        let bundle = Draft::sign_for(keys.reader(), drafts, &self.key.signer.keys, &rules)?;
         if bundle.received().len() > BUNDLE_BYTES_SAFE {
             return Err(Failure::usage(
                 "the bundle has more than 128 KiB",
@@ -196,6 +207,10 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
                 ("cybermesh-seq", signed.event().seq.to_string()),
             ];
             (headers, bundle.received().to_vec()).into_response()
+        }
+        Ok(Err(failure)) if matches!(failure.refusal_code(), Some(Code::ReaderNoKey | Code::KeyToken)) => {
+            let code = failure.refusal_code().unwrap_or(Code::KeyToken);
+            error(StatusCode::SERVICE_UNAVAILABLE, code, &failure.to_string(), None)
         }
         Ok(Err(failure)) if matches!(failure.exit, Exit::Usage | Exit::VerificationFailed) => {
             let code = failure.refusal_code().unwrap_or(Code::ApiArgument);

@@ -80,6 +80,8 @@ pub struct SocketSource {
     pub stream: u32,
     /// The patterns of the types to sign.
     pub types: Vec<String>,
+    /// The reader for which each payload is encrypted.
+    pub encrypt_for: Option<String>,
     /// Whether the socket has mode 0660 instead of 0600.
     pub group_access: bool,
     /// The file with the next sequence number, if it does not lie beside the key file.

@@ -7,11 +7,12 @@
 use std::fmt;
 
 use cybermesh_client::{DenyRules, UnsignedEvent};
-use cybermesh_ingest::source::Record;
+use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::{Digest, Kid, Refusal};
 use serde::Deserialize;
 
-use super::Mapping;
+use crate::encryption::BatchKeys;
+use crate::mapping::{Fields, Mapping};
 
 /// The stream of a partition.
 #[derive(Clone, Debug)]
@@ -43,7 +44,7 @@ impl Stream {
         format!("{}/{}", self.checkpoint.origin.producer, self.number)
     }
 
-    /// Continues with other `deny` rules. Returns `true` if the origin has changed: the caller must then commit the
+    /// Continues with other `deny` rules or keys. Returns `true` if the origin has changed: the caller must then commit the
     /// checkpoint before it sends another event.
     pub fn adopt(&mut self, origin: Origin) -> bool {
         if origin == self.checkpoint.origin {
@@ -54,24 +55,23 @@ impl Stream {
         true
     }
 
-    /// Maps the next record to unsigned events, and to the reason for its dead letter. Only the returned events
+    /// Turns the next mapped record into unsigned events, and into the reason for its dead letter. Only the returned events
     /// use sequence numbers.
     pub fn next_events(
         &mut self,
-        record: &Record,
+        mapped: Result<Vec<Fields>, Refusal>,
         mapping: &Mapping,
         rules: &DenyRules,
+        keys: &BatchKeys,
     ) -> (Vec<UnsignedEvent>, Option<Refusal>) {
         let (mut events, mut refused) = (Vec::new(), None);
-        let mapped = match mapping.events(record) {
+        let mapped = match mapped {
             Ok(mapped) => mapped,
             Err(refusal) => return (events, Some(refusal)),
         };
         let Checkpoint { origin, next_seq } = &mut self.checkpoint;
         for fields in mapped {
-            match rules
-                .check(&fields)
-                .and_then(|()| UnsignedEvent::new(fields, origin.producer, self.number, *next_seq))
+            match keys.number(fields, (origin.producer, self.number, *next_seq), |event| check(rules, event))
             {
                 Ok(event) => {
                     *next_seq = next_seq.saturating_add(1);
@@ -84,6 +84,15 @@ impl Stream {
             }
         }
         (events, refused)
+    }
+}
+
+/// Applies the `deny` rules to an event as the nodes will see it. The event is decoded only if there are rules.
+fn check(rules: &DenyRules, event: &UnsignedEvent) -> Result<(), Refusal> {
+    if rules.fingerprint().is_empty() {
+        Ok(())
+    } else {
+        rules.check(BareEvent::decode(event.bytes.clone())?.event())
     }
 }
 
@@ -105,9 +114,10 @@ pub struct Origin {
 
 impl Origin {
     /// Returns the origin of a partition's events. The `deny` rules belong to it, because a denied event uses no number.
+    /// So do the reader's keys, because other keys give other bytes.
     #[must_use]
-    pub fn of_partition(producer: Kid, mapping: &Mapping, rules: &DenyRules) -> Self {
-        Self { producer, mapping: mapping.fingerprint() + rules.fingerprint() }
+    pub fn of_partition(producer: Kid, mapping: &Mapping, rules: &DenyRules, keys: &BatchKeys) -> Self {
+        Self { producer, mapping: mapping.fingerprint() + rules.fingerprint() + &keys.fingerprint() }
     }
 }
 

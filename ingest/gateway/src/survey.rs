@@ -64,6 +64,8 @@ pub struct Survey<'a> {
     pub refused: BTreeMap<String, Skipped>,
     /// The first event, with its payload. The events of [`Self::step`] have none.
     pub first: Option<Event>,
+    /// The number of events that still show their person's name, by field.
+    pub named: BTreeMap<String, u64>,
     /// The logs with unread records.
     logs: Vec<Log<'a>>,
     window: BTreeMap<(u64, u64), Event>,
@@ -101,11 +103,16 @@ impl<'a> Survey<'a> {
         }
         self.records = self.records.saturating_add(1);
         let record = Record { value: Some(value), time_ms: now_ms, ..Record::default() };
-        let (reasons, reason) = match log.mapping.explain(&record).and_then(checked) {
+        let mapped = log.mapping.map(&record, None).and_then(|(mapped, name)| Ok((checked(mapped)?, name)));
+        let (reasons, reason) = match mapped {
             Err(refusal) => (&mut self.refused, refusal.note.into_owned()),
-            Ok(Mapped::Filtered(filter)) => (&mut self.filtered, filter.to_string()),
-            Ok(Mapped::Events(events)) => {
+            Ok((Mapped::Filtered(filter), _)) => (&mut self.filtered, filter.to_string()),
+            Ok((Mapped::Events(events), name)) => {
                 for mut event in events {
+                    for field in name.iter().flat_map(|name| fields_with(name, &event)) {
+                        let count = self.named.entry(field).or_default();
+                        *count = count.saturating_add(1);
+                    }
                     self.first.get_or_insert_with(|| event.clone());
                     (event.payload, event.content_sha256) =
                         (Vec::new().into(), sha256(&[]).as_bytes().to_vec());
@@ -126,6 +133,19 @@ impl<'a> Survey<'a> {
         skipped.records = skipped.records.saturating_add(1);
         Ok(None)
     }
+}
+
+/// Returns the readable fields in which a canonical name stands as a word.
+fn fields_with(name: &str, event: &Event) -> Vec<String> {
+    let correlation_id = event.trace.as_ref().map(|trace| ("correlation_id", &trace.correlation_id));
+    let fixed =
+        [("entity_value", &event.entity_value), ("title", &event.title), ("resource", &event.resource)];
+    let labels = event.labels.iter().map(|label| (label.name.as_str(), &label.value));
+    let texts =
+        fixed.into_iter().chain([("device_id", &event.device_id)]).chain(correlation_id).chain(labels);
+    let words =
+        |text: &str| format!(" {} ", text.to_lowercase().replace(|next: char| !next.is_alphanumeric(), " "));
+    texts.filter(|(_, text)| words(text).contains(&words(name))).map(|(field, _)| field.to_owned()).collect()
 }
 
 /// Refuses the events that the gateway would not sign, or whose subject the chain would reject.

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use cybermesh_effects::Account;
 use cybermesh_effects::items::bundle;
 use cybermesh_gateway::{
-    DenyRules, Gateway, GatewayError, GatewaySigner, Settings, Source, StartAt, StreamProgress, UnsignedEvent,
+    BatchKeys, DenyRules, Gateway, GatewayError, GatewaySigner, Settings, Source, StartAt, StreamProgress,
+    UnsignedEvent,
 };
 use cybermesh_ingest::kafka::{Connection, Polled, Reader, Sender, TopicPartition, TopicSpec, ensure_topics};
 use cybermesh_ingest::source::{Record, bundle_meta, parse_dead_letter};
@@ -58,6 +59,10 @@ impl<'a> TestSigner<'a> {
 impl GatewaySigner for TestSigner<'_> {
     fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
         Ok((self.account.kid(), Arc::default()))
+    }
+
+    fn keys(&self, _source: &Source, _names: &[String]) -> Option<BatchKeys> {
+        Some(BatchKeys::default())
     }
 
     fn sign(&mut self, _source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {

@@ -7,8 +7,8 @@ use std::convert::Infallible;
 use cybermesh_executor::in_force::InForce;
 use cybermesh_executor::rows::{Mode, Policies, Terms};
 use cybermesh_gateway::{
-    BacklogWatch, Checkpoint, Counts, DenyRules, Origin, Settings, Source, StartAt, Stream, StreamProgress,
-    TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
+    BacklogWatch, BatchKeys, Checkpoint, Counts, DenyRules, Origin, Settings, Source, StartAt, Stream,
+    StreamProgress, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
 };
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::{BareEvent, Demand};
@@ -89,8 +89,8 @@ impl Model {
     }
 
     fn run(&mut self, batches: usize, records: usize, sent: usize, changes_policy: bool) {
-        let mapping = &self.sources[0].mapping;
-        let author = Origin::of_partition(Kid(Digest::ZERO), mapping, &self.rules[0]);
+        let (mapping, keys) = (&self.sources[0].mapping, &BatchKeys::default());
+        let author = Origin::of_partition(Kid(Digest::ZERO), mapping, &self.rules[0], keys);
         let log = Watermarks { low: self.low, high: self.records.len() as u64 };
         let committed = self.committed.as_ref().map(|(offset, text)| (*offset, Checkpoint::parse(text)));
         let top = || Ok::<_, Infallible>(Some(self.sent.keys().next_back().copied().unwrap_or(0)));
@@ -104,13 +104,15 @@ impl Model {
             if changes_policy && batch == 2 {
                 self.rules.reverse();
             }
-            if stream.adopt(Origin::of_partition(Kid(Digest::ZERO), mapping, &self.rules[0])) {
+            if stream.adopt(Origin::of_partition(Kid(Digest::ZERO), mapping, &self.rules[0], keys)) {
                 self.committed = Some((next as u64, stream.checkpoint().to_string()));
             }
             let mut left = if batch == batches { sent } else { usize::MAX };
             let until = (next + records).min(self.records.len());
             for record in &self.records[next..until] {
-                let Some(event) = stream.next_events(record, mapping, &self.rules[0]).0.pop() else {
+                let Some(event) =
+                    stream.next_events(mapping.events(record), mapping, &self.rules[0], keys).0.pop()
+                else {
                     continue;
                 };
                 let Some(after) = left.checked_sub(1) else { return };
@@ -150,11 +152,13 @@ fn run() -> impl Strategy<Value = Step> {
 
 #[test]
 fn denied_event_is_not_signed_and_uses_no_number() {
-    let (source, rules) = (source("a"), deny_rules());
-    let mut stream = Stream::new(0, Origin::of_partition(Kid(Digest::ZERO), &source.mapping, &rules), 1);
+    let (source, rules, keys) = (source("a"), deny_rules(), &BatchKeys::default());
+    let mut stream =
+        Stream::new(0, Origin::of_partition(Kid(Digest::ZERO), &source.mapping, &rules, keys), 1);
     let mut next = |value: &str| {
         let record = Record { value: Some(value.into()), ..Record::default() };
-        let (events, refusal) = stream.next_events(&record, &source.mapping, &rules);
+        let (events, refusal) =
+            stream.next_events(source.mapping.events(&record), &source.mapping, &rules, keys);
         (events.len(), refusal.map(|refusal| refusal.note.to_string()), stream.checkpoint().next_seq)
     };
     assert_eq!(next(r#"{"a":"7"}"#), (0, Some("policy t/p revision 1, rule r".into()), 1));

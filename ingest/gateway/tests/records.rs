@@ -1,7 +1,7 @@
 //! Tests the mapping of ordinary records: filters, patterns, several subjects, templates and transforms.
 
 use cybermesh_client::UnsignedEvent;
-use cybermesh_gateway::{Filter, Mapped, Mapping, Settings};
+use cybermesh_gateway::{BatchKeys, Filter, Mapped, Mapping, Settings};
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::hash::sha256;
@@ -28,7 +28,7 @@ pub(crate) fn record(value: impl Into<Vec<u8>>) -> Record {
 /// Maps a record, and validates its events as a node does.
 pub(crate) fn events(mapping: &Mapping, record: &Record) -> Result<Vec<Event>, Refusal> {
     let validated = |fields| {
-        BareEvent::decode(UnsignedEvent::new(fields, Kid(Digest::ZERO), 0, 1)?.bytes)
+        BareEvent::decode(BatchKeys::default().number(fields, (Kid(Digest::ZERO), 0, 1), |_| Ok(()))?.bytes)
             .map(|bare| bare.event().clone())
     };
     mapping.events(record)?.into_iter().map(validated).collect()

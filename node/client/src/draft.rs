@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_keys::{KeySet, Randomness, Signer as _, encrypt_payload};
 use cybermesh_proto::Refusal;
 use cybermesh_proto::event::{BareEvent, Bundle};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
+use cybermesh_proto::reader::Reader;
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
@@ -112,12 +113,33 @@ impl Draft {
 
     /// Signs events as one bundle, unless an event is malformed, is out of sequence, or is denied by one of the rules.
     pub fn sign(drafts: Vec<Self>, keys: &KeySet, rules: &DenyRules) -> Result<Bundle, Failure> {
+        Self::sign_for(None, drafts, keys, rules)
+    }
+
+    /// Returns the event's tenant.
+    #[must_use]
+    pub fn tenant(&self) -> &str {
+        &self.tenant
+    }
+
+    /// Works like [`Self::sign`], but first encrypts each payload for the reader, if one is given.
+    pub fn sign_for(
+        reader: Option<&Reader>,
+        drafts: Vec<Self>,
+        keys: &KeySet,
+        rules: &DenyRules,
+    ) -> Result<Bundle, Failure> {
         let (kid, count) = (keys.key_list().kid(), drafts.len());
         let invalid = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
         let mut events = Vec::new();
         for (index, draft) in drafts.into_iter().enumerate() {
             let blame = |refusal: Refusal| refusal.at_event(u8::try_from(index).unwrap_or(u8::MAX), count);
-            let bytes = draft.into_event(kid.0.as_bytes())?.encode_to_vec();
+            let mut event = draft.into_event(kid.0.as_bytes())?;
+            if let Some(reader) = reader {
+                let encrypted = encrypt_payload(&mut event, reader, now_ms(), None, Randomness::System);
+                encrypted.map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
+            }
+            let bytes = event.encode_to_vec();
             let event = BareEvent::decode(bytes.clone()).map_err(blame).map_err(invalid)?;
             let allowed = rules.check(event.event()).map_err(blame);
             allowed.map_err(|refusal| Failure::refused("the event was not signed", refusal))?;

@@ -14,6 +14,8 @@ pub struct KeySigner {
     pub keys: KeySet,
     /// The nodes.
     pub cluster: Cluster,
+    /// The names of the readers whose rows each [`StreamState`](crate::submitter::StreamState) carries.
+    pub readers: Vec<String>,
 }
 
 impl KeySigner {

@@ -15,6 +15,7 @@
 //! | ask one node, or the first node that answers | [`Client`], [`Cluster`] |
 //! | follow all decided records, across failing nodes | [`HeightSource`] |
 //! | read a list that is proven to be complete | [`Client::rules`], [`Client::subtree`] |
+//! | read the keys for which payloads are encrypted | [`Client::reader`], [`Client::readers`] |
 //! | follow the rows of an agent | [`Client::agent_events`] |
 //! | send one signed item | [`send()`] |
 //! | execute a rejected event again | [`redrive`] |
@@ -39,6 +40,7 @@ mod numbering;
 mod pipeline;
 pub mod producers;
 mod pruning;
+mod readers;
 pub mod redrive;
 mod rpc;
 mod send;
@@ -63,6 +65,7 @@ pub use heights::HeightSource;
 pub use key_signer::KeySigner;
 pub use numbering::{BATCH_EVENTS_MAX, Place, UnsignedEvent, unused_seq};
 pub use pipeline::Pipeline;
+pub use readers::DECISION_AGE_MS_MAX;
 pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
 pub use send::{Sent, send};
 pub use source::{Contents, ProvenHeight, Source, SourceError};

@@ -119,7 +119,11 @@ mod tests {
             brokers: Vec::new(),
             channels: Default::default(),
         };
-        Pipeline::new(Submitter::new(Arc::new(KeySigner { keys: keys(1), cluster }), "test", 0))
+        Pipeline::new(Submitter::new(
+            Arc::new(KeySigner { keys: keys(1), cluster, readers: Vec::new() }),
+            "test",
+            0,
+        ))
     }
 
     #[tokio::test]

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use cybermesh_api::pb;
 use cybermesh_executor::rows::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, ProducerId, keys};
+use cybermesh_keys::Signer as _;
 use cybermesh_proto::{Class, Code, Kid, Refusal};
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_us;
@@ -97,8 +98,9 @@ impl Submitter {
     /// Asks the nodes in turn, without end, for the state of the stream.
     pub async fn state(&mut self) -> StreamState {
         let mut backoff = Backoff::default();
+        let signer = Arc::clone(&self.signer);
         loop {
-            match within_timeout(self.newest_state()).await {
+            match within_timeout(self.newest_state(&signer.readers)).await {
                 Ok(state) => return state,
                 Err(error) => self.change_node(&error.to_string()),
             }
@@ -115,7 +117,14 @@ impl Submitter {
             let mut open = first_open(&mut batch);
             let unsigned: Vec<_> = open.iter().map(|open| open.event.clone()).collect();
             let (signer, size) = (Arc::clone(&self.signer), self.bundle_size);
-            let bundles = blocking(move || size.sign(&signer.keys, unsigned)).await??;
+            let bundles = match blocking(move || size.sign(&signer.keys, unsigned)).await? {
+                Err(error) if self.signer.keys.token_uri().is_some() => {
+                    tracing::warn!(event = "gateway_retry", source = self.name.as_str(), %error);
+                    backoff.wait().await;
+                    continue;
+                }
+                signed => signed?,
+            };
             if let Err(error) = within_timeout(self.attempt(&mut open, bundles)).await {
                 self.change_node(&error.to_string());
                 let retry_after_ms = batch.iter_mut().filter_map(|event| event.retry_after_ms.take()).min();
@@ -139,7 +148,7 @@ impl Submitter {
         let (kid, stream, node) = (self.signer.kid(), self.stream, self.node);
         let nodes = self.signer.cluster.nodes.len();
         let refusal = load(self.connect().await?, node, open, bundles).await?;
-        let state = self.newest_state().await?;
+        let state = self.newest_state(&[]).await?;
         let client = self.connect().await?;
         let mut marks = BTreeMap::new();
         for event in open.iter_mut() {
@@ -155,9 +164,9 @@ impl Submitter {
     }
 
     /// Reads the current node's state. An older state than before could show rights that have changed since.
-    async fn newest_state(&mut self) -> Attempt<StreamState> {
+    async fn newest_state(&mut self, readers: &[String]) -> Attempt<StreamState> {
         let (kid, stream) = (self.signer.kid(), self.stream);
-        let state = read_state(self.connect().await?, kid, stream).await?;
+        let state = read_state(self.connect().await?, kid, stream, readers).await?;
         if state.height < self.height {
             let (shown, proven) = (state.height, self.height);
             return Err(format!("the node shows height {shown}, but height {proven} is decided").into());

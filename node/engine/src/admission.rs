@@ -105,10 +105,14 @@ fn check(
     for (checked, answer) in results.into_iter().zip(answers) {
         let refusal = match checked {
             Ok(item) => match shared.or_halt(spent::check(&shared.state, chain, &item, &mut fresh)) {
-                Some(Spent::No) => {
-                    admitted.push((item, answer));
-                    continue;
-                }
+                // A node that cannot sign a batch sends the submitter to another node.
+                Some(Spent::No) => match shared.signer_outage() {
+                    Some(outage) => Refusal::new(Code::NodeNotReady, outage),
+                    None => {
+                        admitted.push((item, answer));
+                        continue;
+                    }
+                },
                 // The submitter may no longer be waiting.
                 Some(Spent::Decided) => {
                     drop(answer.send(Ok(Admitted { id: item.id(), ids: item.ids(), known: true })));

@@ -15,19 +15,16 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{
-    Build, Core, Effect, Failure, GossipLimiter, Halt, Input, Outbound, Recipient, SafetyRecord,
-    SignedStatement, Timer, ToSign, codec,
+    Build, Core, Effect, Failure, GossipLimiter, Halt, Input, Outbound, Recipient, SafetyRecord, Timer,
+    ToSign, codec,
 };
-use cybermesh_keys::sign_statement;
 use cybermesh_mempool::Input as BatchInput;
-use cybermesh_proto::consensus::{Committee, Decision, DecisionCertificate, EpochChange, Signed, Statement};
-use cybermesh_proto::domain::Domain;
+use cybermesh_proto::consensus::{Committee, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BlockId, Height, TimeUs};
 use cybermesh_state::{RecordFile, StateError};
 
-use crate::committees::validator_index;
 use crate::handle::{CertifiedHead, NodeState, Rebuild};
 use crate::load::LoadMeter;
 use crate::mailbox::Taken;
@@ -36,7 +33,7 @@ use crate::readiness::Readiness;
 use crate::shared::Shared;
 use crate::surplus::Surplus;
 use crate::verifier::verify_small;
-use crate::{clock, disk};
+use crate::{clock, disk, signer};
 
 /// A write of the safety record waits at most 1 ms for queued messages, which may change the record again. A limit
 /// in messages would let a peer delay each write with messages that are slow to verify.
@@ -303,34 +300,19 @@ impl ConsensusTask {
         }
     }
 
-    /// Signs a statement, and queues the result for the core ahead of all messages and timers.
+    /// Signs a statement, and queues the result for the core ahead of all messages and timers. A token signs on the
+    /// `signer` thread.
     fn sign(&mut self, statement: ToSign) {
-        let signed = match statement {
-            ToSign::Proposal(one) => self.signed(one).map(SignedStatement::Proposal),
-            ToSign::Vote(one) => self.signed(one).map(SignedStatement::Vote),
-            ToSign::Timeout(one) => self.signed(one).map(SignedStatement::Timeout),
-            ToSign::Attestation(one) => self.signed(one).map(SignedStatement::Attestation),
-            ToSign::Heartbeat(one) => self
-                .signed(one)
-                .inspect(|own| self.shared.keep_heartbeat(own, true))
-                .map(SignedStatement::Heartbeat),
-            ToSign::RecoveryReport(one) => self.signed(one).map(SignedStatement::RecoveryReport),
-        };
-        self.local_inputs.push_back(match signed {
-            Some(signed) => Input::Signed(Box::new(signed)),
-            None => Input::Failed(Failure::Signer),
-        });
-    }
-
-    fn signed<S: Statement>(&self, statement: S) -> Option<Signed<S>> {
-        let committee = self.shared.committees.of(statement.epoch())?;
-        let author = validator_index(&committee, &self.shared.key)?;
-        let signed = sign_statement(statement, author, committee.scheme, &*self.shared.signer);
-        let signed = signed.map_err(|error| tracing::error!(event = "signer_failed", %error)).ok()?;
-        if S::DOMAIN == Domain::VOTE {
-            self.shared.signatures.remember_own(committee.set.get(author).ok()?, &signed);
+        if self.shared.signer.token_uri().is_some() {
+            return self.shared.signing.send(statement);
         }
-        Some(signed)
+        let signed = signer::sign(&self.shared, statement);
+        self.local_inputs.push_back(
+            match signed.inspect_err(|error| tracing::error!(event = "signer_failed", %error)) {
+                Ok(Some(signed)) => Input::Signed(Box::new(signed)),
+                Ok(None) | Err(_) => Input::Failed(Failure::Signer),
+            },
+        );
     }
 
     /// Writes and syncs the safety record, and then notifies the core.

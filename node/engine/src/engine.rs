@@ -27,7 +27,7 @@ use crate::retention::Pruner;
 use crate::shared::{Shared, SharedParts};
 use crate::timed::TimedBlocks;
 use crate::verifier::InboundSink;
-use crate::{admission, payload_writer, verifier};
+use crate::{admission, payload_writer, signer, verifier};
 
 /// The inputs of [`Engine::start`].
 pub struct EngineParts {
@@ -127,6 +127,9 @@ impl Engine {
         engine.spawn("snapshots", verifier::run_snapshots)?;
         let workers = parts.workers;
         engine.spawn("admission", move |shared| admission::run(shared, workers))?;
+        if engine.shared.signer.token_uri().is_some() {
+            engine.spawn("signer", signer::run)?;
+        }
         engine.spawn("consensus", move |_| consensus.run(effects))?;
         Ok(engine)
     }

@@ -27,6 +27,7 @@
 //! | thread | job | queue limit | when the queue is full |
 //! |---|---|---|---|
 //! | `consensus` | verifies small messages, drives the core, signs, writes the safety record | 24 MiB per peer | drops; the peer resends |
+//! | `signer` (only with a token) | signs for `consensus`, and retries while the token is away | the statements that the core expects | – |
 //! | `worker` (one or more) | verifies batches and blocks, serves sync requests | 24 MiB per peer | drops; the peer resends |
 //! | `snapshots` | serves pieces of snapshots and old records, and pins versions | 6 requests per peer | drops; the peer resends |
 //! | `mempool` | drives the batch state machine | 24 MiB per peer | drops; the batch is requested later |
@@ -65,6 +66,7 @@ mod registry;
 mod retention;
 mod serve;
 mod shared;
+mod signer;
 mod spent;
 mod surplus;
 #[cfg(test)]

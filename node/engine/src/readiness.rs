@@ -37,6 +37,9 @@ impl Readiness {
                  and delete it from endpoints.json"
             ));
         }
+        if let Some(outage) = shared.signer_outage() {
+            return Some(outage);
+        }
         if core.has_wrong_clock() {
             return Some("the node's clock is far from the clocks of the other validators".into());
         }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use cybermesh_consensus::Input;
 use cybermesh_consensus::codec::Committees as _;
+use cybermesh_consensus::{Input, ToSign};
 use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Signer;
 use cybermesh_mempool::{DiskSpace, Input as BatchInput, Rules};
@@ -53,6 +53,7 @@ pub(crate) struct Shared {
     pub(crate) submissions: Submissions,
     /// Each peer has a second queue for its gossip, so that forwarded messages never delay its own votes.
     pub(crate) consensus: Mailbox<ConsensusMsg, (Sender, bool)>,
+    pub(crate) signing: Mailbox<ToSign>,
     pub(crate) workers: Mailbox<WorkerTask>,
     pub(crate) snapshots: Mailbox<RawMessage>,
     pub(crate) mempool: Mailbox<MempoolMsg>,
@@ -126,6 +127,7 @@ impl Shared {
             metrics: parts.metrics,
             submissions: Submissions::new(dropped("admission")),
             consensus: Mailbox::with_item_cost(ITEM_COST, dropped("consensus")),
+            signing: Mailbox::new(dropped("consensus")),
             workers: Mailbox::new(dropped("workers")),
             snapshots: Mailbox::new(dropped("snapshots")),
             mempool: Mailbox::new(dropped("mempool")),
@@ -156,6 +158,11 @@ impl Shared {
             publishing: Publishing(Arc::downgrade(&self.published)),
             ..handle
         }
+    }
+
+    /// Returns the reason why the node cannot sign now.
+    pub(crate) fn signer_outage(&self) -> Option<String> {
+        self.signer.outage().map(|reason| format!("the node cannot sign: {reason}"))
     }
 
     /// The newest certified height.
@@ -218,6 +225,7 @@ impl Shared {
     pub(crate) fn close(&self) {
         self.submissions.close();
         self.consensus.close();
+        self.signing.close();
         self.workers.close();
         self.snapshots.close();
         self.mempool.close();

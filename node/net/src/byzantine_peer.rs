@@ -129,6 +129,7 @@ fn byzantine_peer(protocol: &'static str) -> Swarm<RawWriter> {
         chain: ChainId(Digest::new([1; 32])),
         network_key: members()[1].network,
         signer: Arc::new(keys(2)),
+        signing: Arc::default(),
         allowlist,
         require_post_quantum: true,
         metrics: Metrics::new(&Registry::new()).unwrap(),

@@ -21,6 +21,7 @@ use libp2p::PeerId;
 use libp2p::core::UpgradeInfo;
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade};
 use libp2p::tls::{self, TlsStream};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::allowlist::{AllowedPeer, PeerAllowlist};
@@ -47,6 +48,8 @@ pub(crate) struct HandshakeConfig {
     pub chain: ChainId,
     pub network_key: Fixed<32>,
     pub signer: Arc<dyn Signer>,
+    /// Handshakes sign one at a time, so that they cannot crowd the votes out of a token's queue.
+    pub signing: Arc<Mutex<()>>,
     pub allowlist: Arc<PeerAllowlist>,
     pub require_post_quantum: bool,
     pub metrics: Metrics,
@@ -222,8 +225,18 @@ impl HandshakeConfig {
     /// Signs on a blocking thread, because the key may be in a hardware token or a remote service.
     async fn sign(&self, claim: HandshakeStatement) -> Vec<u8> {
         let signer = self.signer.clone();
-        tokio::task::spawn_blocking(move || claim.sign(signer.as_ref())).await.unwrap_or_default()
+        in_turn(&self.signing, move || claim.sign(signer.as_ref())).await
     }
+}
+
+/// The thread holds the lock, because it outlasts a handshake that is dropped.
+async fn in_turn(lock: &Arc<Mutex<()>>, sign: impl FnOnce() -> Vec<u8> + Send + 'static) -> Vec<u8> {
+    let turn = Arc::clone(lock).lock_owned().await;
+    let signed = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        sign()
+    });
+    signed.await.unwrap_or_default()
 }
 
 /// Returns the channel binding of RFC 9266, which only the two ends of the TLS connection know.
@@ -323,5 +336,15 @@ mod tests {
         let head = [[0, 0], length.to_be_bytes()].concat();
         let received = block_on(read_proof(&mut Cursor::new(head)));
         assert!(matches!(received, Err(HandshakeError::Refused(Code::PeerHandshake))));
+    }
+
+    #[tokio::test]
+    async fn dropped_handshake_keeps_its_turn_until_its_signature_ends() {
+        let (lock, (answer, token)) = (Arc::default(), std::sync::mpsc::sync_channel(1));
+        let first = in_turn(&lock, move || token.recv().unwrap());
+        assert_eq!(futures::FutureExt::now_or_never(first), None);
+        assert!(lock.try_lock().is_err());
+        answer.send(vec![1]).unwrap();
+        assert_eq!(in_turn(&lock, || vec![2]).await, [2]);
     }
 }

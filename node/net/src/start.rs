@@ -68,6 +68,7 @@ pub fn start(
         chain: settings.chain,
         network_key: network_key(&own).ok_or_else(own_key)?,
         signer: settings.signer,
+        signing: Arc::default(),
         allowlist: allowlist.clone(),
         require_post_quantum: settings.require_post_quantum,
         metrics: metrics.clone(),

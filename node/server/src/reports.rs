@@ -49,7 +49,7 @@ impl PendingReport {
         keys: &KeySet,
     ) -> Result<Option<Self>, ReadError> {
         let signed = sign_statement(statement, author, engine.genesis.genesis().scheme, keys)
-            .map_err(|error| Refusal::new(Code::NodeHalted, error.to_string()))?;
+            .map_err(|error| Refusal::new(Code::NodeNotReady, error.to_string()))?;
         let answer = engine.enqueue(Submitter::Reports, ItemKind::Report, encode_canonical(&signed));
         Ok(answer.ok().map(|answer| Self { stage: Stage::Submitted(answer), submitted: Instant::now() }))
     }

@@ -20,7 +20,7 @@ use cybermesh_proto::wire::{Wire as _, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Refusal};
 use cybermesh_service::SetupError;
 use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart, WantedPart};
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 
 /// The first line of a file, with the version of the file format.
 const MAGIC: &[u8; 21] = b"cybermesh snapshot 2\n";
@@ -37,7 +37,13 @@ pub struct SnapshotFile {
 impl SnapshotFile {
     /// Opens a file, and verifies its genesis and its head against the trusted hash.
     pub fn open(path: &Path, trusted: ChainId) -> Result<Self, SetupError> {
-        let mut frames = Frames::open(path)?;
+        let file = File::open(path).map_err(|error| SetupError::file(path, &error))?;
+        Self::read(path, file, None, trusted)
+    }
+
+    /// Works like [`Self::open`] on an open file or a pipe, and writes all that it reads to `copy`.
+    pub fn read(path: &Path, file: File, copy: Option<File>, trusted: ChainId) -> Result<Self, SetupError> {
+        let mut frames = Frames::open(path, file, copy)?;
         let genesis = frames.genesis(trusted)?;
         let mut verifier = HeadVerifier::new(&genesis);
         while verifier.wanted().is_some() {
@@ -85,12 +91,12 @@ pub fn check_part(wanted: &WantedPart, piece: SnapshotPiece) -> Result<VerifiedP
 struct Frames {
     path: PathBuf,
     file: BufReader<File>,
+    copy: Option<File>,
 }
 
 impl Frames {
-    fn open(path: &Path) -> Result<Self, SetupError> {
-        let file = File::open(path).map_err(|error| SetupError::file(path, &error))?;
-        let mut frames = Self { path: path.to_owned(), file: BufReader::new(file) };
+    fn open(path: &Path, file: File, copy: Option<File>) -> Result<Self, SetupError> {
+        let mut frames = Self { path: path.to_owned(), file: BufReader::new(file), copy };
         // A file that ends within the first line fails at the next read, as a cut file.
         if !MAGIC.starts_with(&frames.read_up_to(MAGIC.len())?) {
             let note = "the first line is not `cybermesh snapshot 2`";
@@ -139,6 +145,10 @@ impl Frames {
         let mut bytes = Vec::with_capacity(length);
         let read = self.file.by_ref().take(length as u64).read_to_end(&mut bytes);
         read.map_err(|error| SetupError::file(&self.path, &error))?;
+        if let Some(copy) = &mut self.copy {
+            copy.write_all(&bytes)
+                .map_err(|error| SetupError::file(Path::new("the copy in the home"), &error))?;
+        }
         Ok(bytes)
     }
 
@@ -153,8 +163,9 @@ impl Frames {
 
 /// Writes a snapshot file, which gets its name only when it is complete and on disk.
 pub struct SnapshotWriter {
-    path: PathBuf,
-    file: NamedTempFile,
+    file: File,
+    /// The temporary and the final name. A pipe has none.
+    names: Option<(TempPath, PathBuf)>,
 }
 
 impl SnapshotWriter {
@@ -164,7 +175,13 @@ impl SnapshotWriter {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let file = NamedTempFile::with_prefix_in("unfinished-snapshot-", path.with_file_name("."))?;
-        let mut writer = Self { path: path.to_owned(), file };
+        let (file, temporary) = file.into_parts();
+        Ok(Self { names: Some((temporary, path.to_owned())), ..Self::pipe(file, genesis)? })
+    }
+
+    /// Begins a snapshot in a pipe.
+    pub fn pipe(file: File, genesis: &TrustedGenesis) -> io::Result<Self> {
+        let mut writer = Self { file, names: None };
         writer.file.write_all(MAGIC)?;
         writer.append(&encode_canonical(genesis.genesis()))?;
         Ok(writer)
@@ -179,8 +196,9 @@ impl SnapshotWriter {
 
     /// Gives the file its name.
     pub fn finish(self) -> io::Result<()> {
-        self.file.as_file().sync_all()?;
-        self.file.persist_noclobber(&self.path)?;
-        File::open(self.path.with_file_name("."))?.sync_all()
+        let Some((temporary, path)) = self.names else { return Ok(()) };
+        self.file.sync_all()?;
+        temporary.persist_noclobber(&path)?;
+        File::open(path.with_file_name("."))?.sync_all()
     }
 }

@@ -32,11 +32,12 @@ impl Exit {
     /// Returns the exit code of a refusal.
     pub fn of(code: Code) -> Self {
         match code {
-            Code::ApiNotFound | Code::ApiPruned => Self::NotFound,
+            Code::ApiNotFound | Code::ApiPruned | Code::ReaderNoKey | Code::PayloadErased => Self::NotFound,
             Code::NodeHalted | Code::NodeNotReady | Code::NodeStopping | Code::NodeDiskFull => {
                 Self::Unhealthy
             }
-            Code::NodeAuditLog | Code::NodeIssuerKeys => Self::Unhealthy,
+            Code::NodeAuditLog | Code::NodeIssuerKeys | Code::PersonStore | Code::KeyToken => Self::Unhealthy,
+            Code::PayloadUnreadable => Self::VerificationFailed,
             Code::SnapshotDamaged | Code::SnapshotFormat | Code::SnapshotOtherChain => {
                 Self::VerificationFailed
             }
@@ -159,6 +160,9 @@ impl std::fmt::Display for Failure {
 impl From<KeyError> for Failure {
     fn from(error: KeyError) -> Self {
         match error {
+            KeyError::Refused(refusal) if refusal.code == Code::KeyToken => {
+                Self { exit: Exit::Unhealthy, ..Self::refused("the key's token cannot sign", refusal) }
+            }
             KeyError::Refused(refusal) => Self {
                 exit: Exit::Error,
                 what: "the key file was not accepted".into(),

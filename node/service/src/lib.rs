@@ -8,6 +8,7 @@
 //! | [`problem`], [`host`] | problem documents, and the refusal of foreign web pages |
 //! | [`tls`], [`credentials`] | TLS between our programs, and towards other systems |
 //! | [`logs`], [`time`], [`files`], [`process`] | the log, the clock, atomic files, runtimes and shutdown |
+//! | [`persons`] | the store of the secrets behind pseudonyms |
 //! | [`traces`] | OpenTelemetry traces of events |
 //!
 //! A program ends with a [`Failure`], which tells a person what happened and what to do.
@@ -21,6 +22,7 @@ pub mod limiter;
 pub mod listen;
 pub mod logs;
 pub mod metrics;
+pub mod persons;
 pub mod problem;
 pub mod process;
 #[cfg(feature = "redis")]

@@ -1,6 +1,6 @@
 //! The port for Prometheus and for probes, in plain HTTP.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use axum::Router;
@@ -12,7 +12,9 @@ use axum::routing::get;
 use prometheus::proto::MetricFamily;
 use prometheus::{Encoder as _, Registry, TextEncoder};
 use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
 
+use crate::Failure;
 use crate::host::check_host;
 use crate::http::{self, Limits, WhenFull};
 
@@ -36,6 +38,17 @@ pub async fn serve_alone(listener: TcpListener, registry: Registry) {
         router = router.layer(from_fn(refuse_foreign_host));
     }
     serve(listener, router, |_| true).await;
+}
+
+/// Runs [`serve_alone`] in the background. Returns the bound address, which differs from `address` for port 0.
+pub fn start_alone(address: SocketAddr, runtime: &Runtime, registry: Registry) -> Result<String, Failure> {
+    let taken = |error: std::io::Error| {
+        Failure::usage(format!("cannot bind {address}: {error}"), "give --metrics a free port")
+    };
+    let listener = runtime.block_on(TcpListener::bind(address)).map_err(taken)?;
+    let bound = listener.local_addr().map_err(taken)?;
+    runtime.spawn(serve_alone(listener, registry));
+    Ok(bound.to_string())
 }
 
 /// Returns the route `/metrics`, which answers with the result of `gather`.

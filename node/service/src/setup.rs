@@ -42,6 +42,9 @@ impl SetupError {
     pub fn key(path: &Path, error: KeyError) -> Self {
         match error {
             KeyError::Io { path, source } => Self::file(&path, &source),
+            KeyError::Refused(refusal) if refusal.code == Code::KeyToken => {
+                Self { what: format!("the token of {} cannot sign", path.display()), refusal }
+            }
             KeyError::Refused(refusal) => {
                 Self { what: format!("{} is not accepted", path.display()), refusal }
             }

@@ -23,7 +23,7 @@ pub(super) fn with_migration(answer: Answer, signed: &SignedEvent) -> Answer {
         .field("payload", printable(&String::from_utf8_lossy(&event.payload)))
 }
 
-/// Adds an event's title and labels, and the content of an enrolment or an acknowledgement.
+/// Adds an event's title, labels and reader, and the content of an enrolment or an acknowledgement.
 pub(super) fn with_content(mut answer: Answer, event: &Event) -> Answer {
     if !event.title.is_empty() {
         answer = answer.field("title", event.title.as_str());
@@ -32,6 +32,11 @@ pub(super) fn with_content(mut answer: Answer, event: &Event) -> Answer {
         let labels = event.labels.iter().map(|label| (&label.name, label.value.as_str()));
         let texts: Vec<_> = labels.clone().map(|(name, value)| format!("{name}={value:?}")).collect();
         answer = answer.field_as("labels", texts.join(" "), labels.collect::<serde_json::Value>());
+    }
+    if let Some(encryption) = &event.encryption {
+        let inner = if encryption.person.is_empty() { "" } else { ", under the secret of " };
+        let text = format!("{}{inner}{}", encryption.reader, encryption.person);
+        answer = answer.field_as("encrypted for", text, encryption.reader.as_str());
     }
     if Role::of_event(&event.r#type) != Role::Agent {
         return answer;

@@ -43,7 +43,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<Answer, Failure> {
-    let subject = arguments.target.read()?;
+    let subject = arguments.target.find(arguments.scope.as_deref())?;
     let scope = arguments.scope.as_deref().filter(|scope| *scope != ALL_TENANTS);
     let cluster = arguments.nodes.find()?;
     let begin = Instant::now();

@@ -7,6 +7,7 @@ use cybermesh_client::{DRAFT_BYTES_MAX, DenyRules, Draft};
 use cybermesh_keys::{Fast, read_public_file};
 use cybermesh_proto::Digest;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
+use cybermesh_proto::event_type::{is_evidence, is_reserved};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::BUNDLE_BYTES_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp};
@@ -14,10 +15,12 @@ use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Failure, files};
 
 use super::agent_rows::with_content;
+use super::nodes::NodeArgs;
 use super::operator;
 use super::outcome;
 use super::output::{Answer, Format, plural, severity_name};
 use super::passphrase::PassphraseFile;
+use super::reader;
 use super::rows::format_bp;
 use super::search::{case, list};
 
@@ -57,7 +60,7 @@ pub(super) enum Command {
     /// The command tries the nodes in turn until a node returns the proven outcome. An event is applied only
     /// once.
     Send(outcome::Send),
-    /// Show the outcome of an event and its weight in the score of its subject.
+    /// Show the outcome of an event and its weight in the score of its subject, and decrypt its payload.
     Why(outcome::Why),
     /// Confirm or refute a finding, with an operator key of the finding's tenant.
     Judge(operator::Judge),
@@ -76,8 +79,13 @@ pub(super) struct Sign {
     /// Overwrite the output file if it exists.
     #[arg(long)]
     force: bool,
+    /// Encrypt each payload for this reader of the tenant. Only this option needs a node, which proves the reader's keys.
+    #[arg(long, value_name = "READER")]
+    encrypt_for: Option<String>,
     #[command(flatten)]
     passphrase: PassphraseFile,
+    #[command(flatten)]
+    nodes: NodeArgs,
 }
 
 #[derive(Args)]
@@ -113,7 +121,12 @@ pub(super) fn run(command: Command, format: Format) -> Result<Answer, Failure> {
 
 fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
     let drafts = Draft::all_from_json(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
-    let bundle = Draft::sign(drafts, &sign.passphrase.open(&sign.key)?, &DenyRules::default())?;
+    let keys = sign.passphrase.open(&sign.key)?;
+    let reader = match (&sign.encrypt_for, drafts.first()) {
+        (Some(name), Some(first)) => Some(reader::proven(&sign.nodes, first.tenant(), name)?),
+        _ => None,
+    };
+    let bundle = Draft::sign_for(reader.as_ref(), drafts, &keys, &DenyRules::default())?;
     let record = bundle.received();
     if bundle.events().iter().any(|signed| lacks_confidence(signed.event())) {
         eprintln!(
@@ -140,7 +153,7 @@ fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
 
 /// Returns whether the event is a finding with confidence 0.
 fn lacks_confidence(event: &Event) -> bool {
-    let is_finding = !["Rule.", "Verdict.", "Evidence."].iter().any(|kind| event.r#type.starts_with(kind));
+    let is_finding = !is_reserved(&event.r#type) && !is_evidence(&event.r#type);
     is_finding && event.confidence_bp == 0
 }
 

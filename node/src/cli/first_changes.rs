@@ -16,6 +16,7 @@ use cybermesh_server::home::{Cluster, FIRST_CHANGES, KeyProtection, make_folder,
 use cybermesh_service::{Failure, files};
 
 use super::gov::sign_early;
+use super::person::PersonsArg;
 use super::policy::{parse_policy, tested_policy};
 use crate::presets::POLICIES;
 
@@ -37,7 +38,7 @@ pub(super) fn named_policies(names: &[String]) -> Result<Vec<Policy>, Failure> {
                 let remedy = format!("name a policy file, `{ALL_PRESETS}`, or one of {}", presets.join(", "));
                 return Err(Failure::usage(format!("{name} is neither a preset nor a file"), remedy));
             }
-            policies.push(tested_policy(Path::new(name))?);
+            policies.push(tested_policy(Path::new(name), &PersonsArg::default(), None)?);
         }
     }
     Ok(policies)

@@ -5,15 +5,18 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_client::HeightSource;
+use cybermesh_forward::setup::OpenKeys;
 use cybermesh_forward::{
     Forwarder, RecordId, ResendError, Routed, SinkFiles, Timing, resend_record, retry_dead_letters, setup,
     skip_records,
 };
+use cybermesh_keys::{KeySet, ReaderKeys};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Exit, Failure, files};
 use serde_json::{Map, Value, json};
 
+use super::decrypt::open_reader;
 use super::nodes::NodeArgs;
 use super::output::{Answer, LogArgs, plural};
 use super::passphrase::PassphraseFile;
@@ -117,6 +120,16 @@ struct Resend {
     nodes: NodeArgs,
 }
 
+impl OpenKeys for PassphraseFile {
+    fn signing(&self, file: &Path) -> Result<KeySet, Failure> {
+        self.open(file)
+    }
+
+    fn reading(&self, file: &Path) -> Result<ReaderKeys, Failure> {
+        Ok(open_reader(file, self)?.0)
+    }
+}
+
 pub(super) fn run(forward: &Forward) -> Result<Answer, Failure> {
     match (&forward.command, &forward.config, &forward.data) {
         (Some(Command::Check(arguments)), ..) => check(arguments),
@@ -137,8 +150,8 @@ fn serve(arguments: &Forward, config: &Path, data: &Path) -> Result<Answer, Fail
     for name in accept_gap {
         setup::find(&sinks, name)?;
     }
-    let open_keys = &|file: &Path| passphrase.open(file);
-    Forwarder { cluster: nodes.find()?, data, metrics: *metrics, accept_gap, open_keys }.serve(&sinks)?;
+    Forwarder { cluster: nodes.find()?, data, metrics: *metrics, accept_gap, open_keys: passphrase }
+        .serve(&sinks)?;
     Ok(Answer::new("stopped"))
 }
 
@@ -148,8 +161,8 @@ fn check(arguments: &Check) -> Result<Answer, Failure> {
     let mut rows = Vec::new();
     let mut results = Map::new();
     for settings in &sinks {
-        let (route, _) = setup::route(settings, &|file| arguments.passphrase.open(file))?;
-        setup::sink(settings, &SinkFiles::new(Path::new("."), &settings.name))?;
+        let (route, _) = setup::route(settings, &arguments.passphrase)?;
+        setup::sink(settings, &SinkFiles::new(Path::new("."), &settings.name), &arguments.passphrase)?;
         let mut record = record.clone();
         if !settings.proof
             && let Some(fields) = &mut record
@@ -215,9 +228,9 @@ fn skip(Skip { name, ids, config, data }: &Skip) -> Result<Answer, Failure> {
 fn resend(Resend { name, ids, config, passphrase, nodes }: &Resend) -> Result<Answer, Failure> {
     let sinks = setup::settings(config)?;
     let settings = setup::find(&sinks, name)?;
-    let route = setup::route(settings, &|file| passphrase.open(file))?.0.ok_or_else(|| is_archive(name))?;
+    let route = setup::route(settings, passphrase)?.0.ok_or_else(|| is_archive(name))?;
     // The command writes no file of the sink.
-    let mut sink = setup::sink(settings, &SinkFiles::new(Path::new("."), name))?;
+    let mut sink = setup::sink(settings, &SinkFiles::new(Path::new("."), name), passphrase)?;
     let cluster = nodes.find()?;
     block_on(async {
         let mut source = HeightSource::new(name, cluster.channels, cluster.nodes, cluster.chain, false);
@@ -246,11 +259,9 @@ fn resend(Resend { name, ids, config, passphrase, nodes }: &Resend) -> Result<An
 fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     let sinks = setup::settings(&arguments.config)?;
     let settings = setup::find(&sinks, &arguments.name)?;
-    let route = setup::route(settings, &|file| arguments.passphrase.open(file))?
-        .0
-        .ok_or_else(|| is_archive(&settings.name))?;
+    let route = setup::route(settings, &arguments.passphrase)?.0.ok_or_else(|| is_archive(&settings.name))?;
     let files = existing_files(&arguments.data, &settings.name)?;
-    let mut sink = setup::sink(settings, &files)?;
+    let mut sink = setup::sink(settings, &files, &arguments.passphrase)?;
     let _lock = files.try_lock("retry.lock").map_err(|error| {
         Failure::lock(&files.path("retry.lock"), &error, "wait until the other retry ends")
     })?;

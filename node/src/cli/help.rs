@@ -17,7 +17,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Connect other systems", &["gateway", "forward", "bridge", "dlq"]),
     ("Run a node", &["start", "health", "doctor", "config", "snapshot", "debug"]),
     ("Run a cluster", &["init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
-    ("Keys, governance and access", &["keys", "gov", "auth", "authz", "audit"]),
+    ("Keys, governance and access", &["keys", "reader", "gov", "auth", "authz", "person", "audit"]),
     ("Reference", &["man", "completions"]),
 ];
 

@@ -286,7 +286,7 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
         ),
     };
     let first = homes.first().cloned().unwrap_or_default();
-    let typed = matches!(plan.protection, KeyProtection::Passphrase { file: None, .. });
+    let typed = matches!(plan.protection, KeyProtection::Passphrase { file: None, command: None, .. });
     let passphrase = if typed { " --set keys.passphrase_file=FILE" } else { "" };
     answer.field(
         "next",

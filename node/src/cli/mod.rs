@@ -15,9 +15,11 @@ mod config;
 mod console;
 mod coverage;
 mod debug;
+mod decrypt;
 mod demo_data;
 mod dlq;
 mod doctor;
+mod erase;
 mod event;
 mod first_changes;
 mod forward;
@@ -35,8 +37,10 @@ mod operator_session;
 mod outcome;
 mod output;
 mod passphrase;
+mod person;
 mod policy;
 mod proposals;
+mod reader;
 mod records;
 mod recover;
 mod rows;
@@ -74,6 +78,9 @@ enum Command {
     /// Create keys and TLS certificates. `gov propose` registers, renews and revokes keys.
     #[command(subcommand)]
     Keys(keys::Command),
+    /// Register the readers for whom producers encrypt payloads, and extend or destroy their keys.
+    #[command(subcommand)]
+    Reader(Box<reader::Command>),
     /// List events, follow a case, judge findings, and sign, send and verify events.
     #[command(subcommand)]
     Event(event::Command),
@@ -159,6 +166,9 @@ enum Command {
     /// Write, test and add the policies that say what gets blocked.
     #[command(subcommand)]
     Policy(policy::Command),
+    /// Erase the name and the payloads of one person.
+    #[command(subcommand)]
+    Person(Box<erase::Command>),
     /// Show the usage of the quotas that policies set.
     #[command(subcommand)]
     Quota(policy::quota::Command),
@@ -209,6 +219,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
     output::OWES_NOTE.store(is_text || std::io::stderr().is_terminal(), Ordering::Relaxed);
     let result = match arguments.command {
         Command::Keys(command) => keys::run(command),
+        Command::Reader(command) => reader::run(&command),
         Command::Event(command) => event::run(command, format),
         Command::Top(command) => search::top::run(&command),
         Command::Producer(command) => search::producers::run(&command, format),
@@ -234,9 +245,10 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Block(cluster::BlockCommand::Show(arguments)) => cluster::block(&arguments),
         Command::Receipt(outcome::ReceiptCommand::Save(arguments)) => outcome::receipt(&arguments),
         Command::State(command) => state::run(&command),
-        Command::Snapshot(command) => snapshot::run(&command),
+        Command::Snapshot(command) => snapshot::run(&command, format),
         Command::Rule(command) => rules::run(&command, format),
         Command::Policy(command) => policy::run(&command, format),
+        Command::Person(command) => erase::run(&command),
         Command::Quota(command) => policy::quota::run(&command),
         Command::Agent(arguments) => agent::run(*arguments),
         Command::Dlq(command) => dlq::run(&command),

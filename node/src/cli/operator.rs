@@ -1,9 +1,12 @@
 //! `cybermesh rule deny|allow|quarantine|approve|lift|suspend|resume` and `cybermesh event judge`: each command builds
 //! one event of an operator.
 
+use std::time::Duration;
+
 use clap::{Args, ValueEnum};
 use cybermesh_client::Client;
 use cybermesh_client::producers::FINDING_URN;
+use cybermesh_executor::policy::DAY_MS;
 use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::winner::overrides;
@@ -146,6 +149,9 @@ pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, F
             priority: *priority,
             ..request.scope.payload(&request.reason, &sender)
         };
+        // A proposal may wait a day for its approval.
+        let keep = Duration::from_millis(ttl.saturating_add(DAY_MS));
+        let subject = request.target.persons.subject(subject, Some(&payload.scope), Some(keep))?;
         let created =
             format!("{}, expires in {}", describe(action, &subject, &payload.scope), format_duration(*ttl));
         let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
@@ -180,6 +186,7 @@ pub(super) fn approve(Approve { target, id, action, scope, operator }: &Approve)
     block_on(async {
         let mut sender = operator.connect().await?;
         let mut payload = scope.payload("approved", &sender);
+        let subject = target.persons.subject(subject, Some(&payload.scope), None)?;
         let mut found = sender.proposals(&subject, &payload.scope).await?;
         found.retain(|proposal| id.as_ref().is_none_or(|id| *id == proposals::short_id(proposal)));
         found.retain(|proposal| action.as_ref().is_none_or(|action| action == proposals::action(proposal)));
@@ -205,6 +212,7 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
     block_on(async {
         let mut sender = arguments.operator.connect().await?;
         let mut payload = arguments.request.scope.payload(&arguments.request.reason, &sender);
+        let subject = arguments.request.target.persons.subject(subject, Some(&payload.scope), None)?;
         let action = match arguments.action {
             Some(ActionArg::Deny) => RuleAction::Deny,
             Some(ActionArg::Allow) => RuleAction::Allow,

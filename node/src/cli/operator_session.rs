@@ -150,7 +150,7 @@ impl OperatorSession {
     }
 
     /// Sends an event until it has an outcome.
-    async fn decide(&mut self, event: Event) -> Result<ProvenItem, Failure> {
+    pub(super) async fn decide(&mut self, event: Event) -> Result<ProvenItem, Failure> {
         let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms(), ..event };
         let mut attempts = 1;
         loop {
@@ -203,7 +203,7 @@ pub(super) fn rule_event(
     })
 }
 
-fn is_applied(proven: &ProvenItem) -> bool {
+pub(super) fn is_applied(proven: &ProvenItem) -> bool {
     matches!(proven.verified.outcome, Code::EventApplied | Code::EventAppliedLate)
 }
 

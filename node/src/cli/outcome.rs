@@ -21,6 +21,7 @@ use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::Assurance;
 
 use super::agent_rows::{with_content, with_migration};
+use super::decrypt::Decryption;
 use super::dlq;
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::Answer;
@@ -51,6 +52,8 @@ pub(super) struct Send {
 pub(super) struct Why {
     /// The id of the event (64 hex digits), or the file of the signed event.
     event: String,
+    #[command(flatten)]
+    decryption: Decryption,
     #[command(flatten)]
     brokers: BrokerArgs,
     #[command(flatten)]
@@ -215,14 +218,17 @@ pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     let id = identity(&arguments.event)?;
     let decided = block_on(cluster.query(async |mut client| {
         let proven = find(&mut client, id).await?;
-        Ok((proven.verified.outcome, decided(&mut client, proven, id).await?))
+        Ok((decided(&mut client, &proven, id).await?, proven))
     }));
     let failure = match decided {
         Err(failure) if failure.exit == Exit::NotFound && arguments.brokers.are_known(&cluster) => failure,
-        Ok((Code::PolicyDenied, answer)) => {
-            return Ok(answer.field("because", denial(&arguments.brokers, &cluster, id)));
+        result => {
+            let (mut answer, proven) = result?;
+            if proven.verified.outcome == Code::PolicyDenied {
+                answer = answer.field("because", denial(&arguments.brokers, &cluster, id));
+            }
+            return arguments.decryption.add_to(answer, &proven);
         }
-        result => return Ok(result?.1),
     };
     let Some(dead_letter) = dlq::find_by_event(&arguments.brokers.find(&cluster)?, &INBOUND_DLQ_TOPICS, id)?
     else {
@@ -248,8 +254,8 @@ fn denial(brokers: &BrokerArgs, cluster: &Cluster, id: ItemId) -> String {
 }
 
 /// Describes the outcome of a decided event and its weight.
-async fn decided(client: &mut Client, proven: ProvenItem, id: ItemId) -> Result<Answer, Failure> {
-    let answer = describe(&proven);
+async fn decided(client: &mut Client, proven: &ProvenItem, id: ItemId) -> Result<Answer, Failure> {
+    let answer = describe(proven);
     let Some(signed) = proven.item.event() else { return Ok(answer) };
     let (event, kid) = (signed.event(), signed.producer());
     // The outcome is worth showing even if the client may not read the key.

@@ -139,7 +139,7 @@ impl Answer {
         format!("{}\n{}", printable(&self.headline), String::from_iter(lines))
     }
 
-    fn to_text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let tables = String::from_iter(self.tables.iter().map(Table::to_text));
         format!("{}{}{tables}{}", self.head(), printable_lines(&self.document), printable_lines(&self.ending))
     }

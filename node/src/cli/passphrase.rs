@@ -1,10 +1,10 @@
-//! Reads the passphrase of a key file, from `--passphrase-file` or from the terminal.
+//! Reads the passphrase of a key file, from `--passphrase-file`, from `--passphrase-command` or from the terminal.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_server::home::{KeyProtection, open_keys};
+use cybermesh_server::home::{KeyProtection, open_keys, passphrase_from};
 use cybermesh_service::{Failure, files};
 
 /// Minimum passphrase length in characters. No key derivation makes a shorter passphrase safe.
@@ -13,23 +13,31 @@ const PASSPHRASE_MIN: usize = 12;
 /// Maximum size of a passphrase file. A larger file is probably the wrong file.
 const PASSPHRASE_BYTES_MAX: usize = 4096;
 
-/// The `--passphrase-file` option.
-#[derive(Args)]
+/// The options `--passphrase-file` and `--passphrase-command`.
+#[derive(Args, Clone)]
 pub(super) struct PassphraseFile {
     /// File with the passphrase on its first line. Without this option, the command prompts for the
     /// passphrase.
     #[arg(long, env = "CYBERMESH_PASSPHRASE_FILE")]
     passphrase_file: Option<PathBuf>,
+    /// Shell command that prints the passphrase, such as the client of a KMS.
+    #[arg(
+        long,
+        env = "CYBERMESH_PASSPHRASE_COMMAND",
+        hide_env_values = true,
+        conflicts_with = "passphrase_file"
+    )]
+    passphrase_command: Option<String>,
 }
 
 impl PassphraseFile {
     /// Falls back on the file `passphrase` in a cluster's folder, which `make up-local` writes.
     pub(super) fn or_of_cluster(&self, folder: &Path) -> Self {
         let file = folder.join("passphrase");
-        if self.passphrase_file.is_none() && file.exists() {
-            return Self { passphrase_file: Some(file) };
+        if self.passphrase_file.is_none() && self.passphrase_command.is_none() && file.exists() {
+            return Self { passphrase_file: Some(file), passphrase_command: None };
         }
-        Self { passphrase_file: self.passphrase_file.clone() }
+        self.clone()
     }
 
     /// Opens a key file. The function reads the passphrase only if the file is encrypted.
@@ -42,15 +50,30 @@ impl PassphraseFile {
 
     /// Reads the passphrase of an existing key file.
     pub(super) fn read(&self, file: &Path) -> Result<String, Failure> {
-        match &self.passphrase_file {
-            Some(path) => from_file(path),
-            None => prompt(&format!("Passphrase of {}: ", file.display()), "--passphrase-file"),
+        match (&self.passphrase_file, &self.passphrase_command) {
+            (Some(path), _) => from_file(path),
+            (None, Some(command)) => Ok(passphrase_from(command)?),
+            (None, None) => prompt(&format!("Passphrase of {}: ", file.display()), "--passphrase-file"),
+        }
+    }
+
+    /// Works like [`Self::protection`], and returns only the passphrase.
+    pub(super) fn new_text(&self) -> Result<String, Failure> {
+        match self.protection()? {
+            KeyProtection::Passphrase { text, .. } => Ok(text),
+            KeyProtection::Unencrypted => {
+                Err(Failure::usage("the file needs a passphrase", "pass --passphrase-file"))
+            }
         }
     }
 
     /// Reads the passphrase that will encrypt new keys.
     pub(super) fn protection(&self) -> Result<KeyProtection, Failure> {
-        new_protection(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file")
+        let Some(command) = &self.passphrase_command else {
+            return new_protection(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file");
+        };
+        let text = long_enough(passphrase_from(command)?)?;
+        Ok(KeyProtection::Passphrase { text, file: None, command: Some(command.clone()) })
     }
 }
 
@@ -70,11 +93,15 @@ pub(super) fn new_protection(
             text
         }
     };
+    Ok(KeyProtection::Passphrase { text: long_enough(text)?, file: file.map(Path::to_owned), command: None })
+}
+
+fn long_enough(text: String) -> Result<String, Failure> {
     if text.chars().count() < PASSPHRASE_MIN {
         let what = format!("the passphrase is shorter than {PASSPHRASE_MIN} characters");
         return Err(Failure::usage(what, "use at least four words"));
     }
-    Ok(KeyProtection::Passphrase { text, file: file.map(Path::to_owned) })
+    Ok(text)
 }
 
 fn from_file(path: &Path) -> Result<String, Failure> {

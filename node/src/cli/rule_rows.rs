@@ -15,6 +15,7 @@ use tokio::time::timeout;
 
 use super::nodes::as_of;
 use super::output::Answer;
+use super::person::{PERSON, PersonsArg};
 use super::rows::{Owners, format_bp};
 
 /// A hint delays an operator's request by at most 5 s, however many rules the chain has.
@@ -28,17 +29,25 @@ pub(super) struct Target {
     /// --kind.
     #[arg(long)]
     kind: Option<String>,
+    #[command(flatten)]
+    pub(super) persons: PersonsArg,
 }
 
 impl Target {
     pub(super) fn read(&self) -> Result<Subject, Failure> {
         parse_subject(&self.subject, self.kind.as_deref())
     }
+
+    /// Reads the subject, and puts the pseudonym in place of a person's name.
+    pub(super) fn find(&self, scope: Option<&str>) -> Result<Subject, Failure> {
+        self.persons.subject(self.read()?, scope, None)
+    }
 }
 
-/// Parses a subject. Without a `kind`, the subject is an address, a prefix or a host.
+/// Parses a subject. Without a `kind`, the subject is an address, a prefix, a host or `person:NAME`.
 pub(super) fn parse_subject(text: &str, kind: Option<&str>) -> Result<Subject, Failure> {
     let guess = if text.contains('/') { "cidr" } else { "host" };
+    let guess = if text.starts_with(PERSON) { "user" } else { guess };
     let subject = Subject::parse(kind.unwrap_or(guess), text);
     subject.ok_or_else(|| {
         let kind = kind.unwrap_or("address, prefix or host name");

@@ -144,7 +144,7 @@ fn list_proposals(list: &List) -> Result<Answer, Failure> {
 }
 
 fn explain_subject(explain: &Explain) -> Result<Answer, Failure> {
-    let subject = explain.target.read()?;
+    let subject = explain.target.find(explain.scope.as_deref())?;
     let named = format!("{} {}", subject.kind.as_str(), subject.value.as_str());
     let scope = explain.scope.as_deref();
     let cluster = explain.nodes.find()?;

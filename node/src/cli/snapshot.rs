@@ -1,6 +1,9 @@
 //! `cybermesh snapshot`: saves, verifies and loads snapshot files. Each command verifies every piece against the
 //! trusted genesis hash.
 
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Seek as _};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,7 +23,7 @@ use tonic::Streaming;
 
 use super::node_home::NodeHome;
 use super::nodes::{NodeArgs, as_of, parse_genesis};
-use super::output::Answer;
+use super::output::{Answer, Format};
 
 /// The command gives up when a node sends no piece for 60 s.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,14 +36,14 @@ pub(super) enum Command {
     ///
     /// The file contains no private keys, no safety record and no past events.
     Save {
-        /// The file to create.
+        /// The file to create, or `-` for standard output. With `-`, the report goes to standard error.
         file: PathBuf,
         #[command(flatten)]
         nodes: NodeArgs,
     },
     /// Verify offline that a snapshot file is authentic and complete.
     Verify {
-        /// The snapshot file.
+        /// The snapshot file, or `-` for standard input.
         file: PathBuf,
         /// The genesis hash you trust: 64 hex digits.
         #[arg(long, env = "CYBERMESH_GENESIS")]
@@ -51,19 +54,43 @@ pub(super) enum Command {
     /// The node must have no state store. A validator that has lost its safety record asks the other
     /// validators for its earlier statements before it signs again.
     Load {
-        /// The snapshot file.
+        /// The snapshot file, or `-` for standard input.
         file: PathBuf,
         #[command(flatten)]
         home: NodeHome,
     },
 }
 
-pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
+pub(super) fn run(command: &Command, format: Format) -> Result<Answer, Failure> {
     match command {
+        Command::Save { file, nodes } if is_standard(file) => {
+            if io::stdout().is_terminal() {
+                return Err(Failure::usage("standard output is a terminal", "name a file, or add a pipe"));
+            }
+            let answer = block_on(save(file, nodes))?;
+            match format {
+                Format::Json | Format::Jsonl => eprintln!("{}", answer.to_json()),
+                Format::Table | Format::Csv => eprint!("{}", answer.to_text()),
+            }
+            Ok(Answer::empty())
+        }
         Command::Save { file, nodes } => block_on(save(file, nodes)),
-        Command::Verify { file, genesis } => verify(file, parse_genesis(genesis)?),
+        Command::Verify { file, genesis } => verify(file, open(file)?, None, parse_genesis(genesis)?),
         Command::Load { file, home } => load(file, &Home::open(home.folder()?, &[])?),
     }
+}
+
+fn is_standard(path: &Path) -> bool {
+    path == Path::new("-")
+}
+
+fn duplicate(stream: impl AsFd) -> io::Result<File> {
+    stream.as_fd().try_clone_to_owned().map(File::from)
+}
+
+fn open(path: &Path) -> Result<File, Failure> {
+    let file = if is_standard(path) { duplicate(io::stdin()) } else { File::open(path) };
+    file.map_err(|error| Failure::file(path, &error))
 }
 
 async fn save(path: &Path, nodes: &NodeArgs) -> Result<Answer, Failure> {
@@ -71,7 +98,12 @@ async fn save(path: &Path, nodes: &NodeArgs) -> Result<Answer, Failure> {
     let node = client.name().to_owned();
     let genesis = client.light_client().genesis();
     let mut verifier = HeadVerifier::new(genesis);
-    let file = SnapshotWriter::create(path, genesis).map_err(|error| Failure::file(path, &error))?;
+    let file = if is_standard(path) {
+        duplicate(io::stdout()).and_then(|pipe| SnapshotWriter::pipe(pipe, genesis))
+    } else {
+        SnapshotWriter::create(path, genesis)
+    };
+    let file = file.map_err(|error| Failure::file(path, &error))?;
     // A reply adds a tag and a length to its piece.
     let mut raw = client.raw().clone().max_decoding_message_size(SnapshotPiece::BYTES_MAX + 16);
     let replies = raw.snapshot(pb::SnapshotRequest {}).await;
@@ -123,9 +155,8 @@ impl Download<'_> {
     }
 }
 
-fn verify(path: &Path, chain: ChainId) -> Result<Answer, Failure> {
-    std::fs::metadata(path).map_err(|error| Failure::file(path, &error))?;
-    let mut file = SnapshotFile::open(path, chain)?;
+fn verify(path: &Path, input: File, copy: Option<File>, chain: ChainId) -> Result<Answer, Failure> {
+    let mut file = SnapshotFile::read(path, input, copy, chain)?;
     let mut progress = Progress::new();
     while let Some(part) = file.next_part()? {
         progress.add("verifying", &part);
@@ -134,10 +165,15 @@ fn verify(path: &Path, chain: ChainId) -> Result<Answer, Failure> {
 }
 
 fn load(path: &Path, home: &Home) -> Result<Answer, Failure> {
-    // The first pass ensures that a bad file changes nothing in the home.
-    let answer = verify(path, home.genesis.chain())?;
+    let failed = |error| Failure::file(path, &error);
+    let input = open(path)?;
+    // The first pass ensures that a bad file changes nothing in the home. The second pass reads a copy of a pipe.
+    let copy = if input.metadata().map_err(failed)?.is_file() { None } else { Some(home.unnamed_file()?) };
+    let mut again = copy.as_ref().unwrap_or(&input).try_clone().map_err(failed)?;
+    let answer = verify(path, input, copy, home.genesis.chain())?;
+    again.rewind().map_err(failed)?;
     let mut progress = Progress::new();
-    let file = SnapshotFile::open(path, home.genesis.chain())?;
+    let file = SnapshotFile::read(path, again, None, home.genesis.chain())?;
     home.load_snapshot(file, |step, rows| progress.show(step, rows))?;
     let next = format!("cybermesh start --home {}", home.folder.display());
     Ok(answer.with_headline(format!("loaded: {}", path.display())).field("next", next))
@@ -149,6 +185,7 @@ fn describe(headline: String, head: &VerifiedHead, rows: u64) -> Answer {
         .field("genesis", decision.chain.to_string())
         .field("as of", as_of(decision))
         .json_field("height", decision.height.get())
+        .json_field("time_ms", decision.time_us.get() / 1000)
         .field_as("epoch", decision.epoch.to_string(), decision.epoch.get())
         .field("decision", decision.hash().to_string())
         .field("state root", decision.state_root.to_string())

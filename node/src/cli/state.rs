@@ -7,6 +7,7 @@ use cybermesh_executor::rows::{Conduct, EpochRow, KeyRow, RowName, Stream, keys}
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::Kid;
+use cybermesh_proto::reader::Reader;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::format_duration;
@@ -21,8 +22,8 @@ pub(super) enum Command {
     /// Show a row of the state.
     ///
     /// KIND and VALUE are a subject as events name it (`ip 10.0.0.5`, `host evil.example`, `user mallory`), `key KID`,
-    /// `conduct KID`, `stream KID/N`, `epoch N`, or `parameters`. KID is the id of a key, all 64 hex digits: `keys show FILE`
-    /// and `event why EVENT` print it.
+    /// `conduct KID`, `stream KID/N`, `reader NAME` with `--tenant`, `epoch N`, or `parameters`. KID is the id of a key, all
+    /// 64 hex digits: `keys show FILE` and `event why EVENT` print it.
     Show(Show),
 }
 
@@ -68,7 +69,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
             RowName::Stream(_, kid, stream) => {
                 RowName::Stream(tenant_of(client, *kid).await?, *kid, *stream).key()
             }
-            RowName::Key(_) | RowName::Epoch(_) | RowName::Parameters => wanted.key(),
+            RowName::Key(_) | RowName::Reader(..) | RowName::Epoch(_) | RowName::Parameters => wanted.key(),
         };
         Ok((client.row(row, arguments.at_height).await?, answer))
     };
@@ -146,6 +147,11 @@ fn show(row: &RowName, answer: Answer, value: &[u8], now_ms: u64) -> Result<Answ
         RowName::Stream(..) => {
             let stream: Stream = read(value)?;
             answer.field_as("highest seq", stream.top.to_string(), stream.top)
+        }
+        RowName::Reader(..) => {
+            let Reader { revision, periods, .. } = read(value)?;
+            let answer = answer.field_as("revision", revision.to_string(), revision);
+            answer.field_as("periods", periods.len().to_string(), periods.len())
         }
         RowName::Epoch(_) => {
             let epoch: EpochRow = read(value)?;

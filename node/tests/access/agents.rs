@@ -175,7 +175,7 @@ async fn removal_revocation_and_a_moved_grant_end_open_streams_before_the_next_r
     let mut node = Node::new();
     let ticket = node.issue_ticket("acme", false);
     let [removed, revoked, watched] = node.enrol(&ticket, ["acme/a", "acme/b", "acme/c"]);
-    let key = node.register_key("reader", vec![grant("reader", "acme")]);
+    let key = node.register_key("viewer", vec![grant("viewer", "acme")]);
     let local = serve(node.engine.clone(), settings()).await;
     let mut streams = Vec::new();
     for (token, path, end) in [
@@ -190,7 +190,7 @@ async fn removal_revocation_and_a_moved_grant_end_open_streams_before_the_next_r
         while events.message().await.unwrap().name != "policy_updated" {}
         streams.push((mirror, events, end));
     }
-    let moved = key_principal("reader", 1, vec![grant("reader", "globex")]).1;
+    let moved = key_principal("viewer", 1, vec![grant("viewer", "globex")]).1;
     let actions = [remove_agent(&removed.path, removed.kid()), revoke(revoked.kid()), moved];
     let ends = actions.map(|action| node.governance_item(action));
     let height =

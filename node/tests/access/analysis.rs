@@ -49,7 +49,7 @@ async fn start() -> (Node, Client, Client) {
     for (signer, event) in events.chain(verdicts) {
         node.decide(vec![items::signed_with(signer, &event, &[Algorithm::Ed25519])]);
     }
-    let key = node.register_key("globex", vec![grant("reader", "globex")]);
+    let key = node.register_key("globex", vec![grant("viewer", "globex")]);
     let local = serve(node.engine.clone(), settings()).await;
     let reader = local.with_token(&key);
     (node, local, reader)

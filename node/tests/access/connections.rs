@@ -29,8 +29,8 @@ pub fn node_with_readers() -> (Node, String) {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let mut node = Node::new();
-    node.govern(vec![principal("cert:alice", vec![grant("reader", "acme")])]);
-    let key = node.register_key("ci", vec![grant("reader", "acme")]);
+    node.govern(vec![principal("cert:alice", vec![grant("viewer", "acme")])]);
+    let key = node.register_key("ci", vec![grant("viewer", "acme")]);
     (node, key)
 }
 

@@ -19,24 +19,24 @@ use crate::test_node::rights::{grant, key_principal, principal, revoke, unlimite
 
 const TOO_FAST: &str = "429 api.rate";
 
-/// Returns a node with `key:reader` and `cert:admin`, and the API key.
-fn node_with_reader() -> (Node, String) {
+/// Returns a node with `key:viewer` and `cert:admin`, and the API key.
+fn node_with_viewer() -> (Node, String) {
     let mut node = Node::new();
-    let (key, reader) = key_principal("reader", 0, vec![grant("reader", "acme")]);
+    let (key, reader) = key_principal("viewer", 0, vec![grant("viewer", "acme")]);
     node.govern(vec![reader, principal("cert:admin", vec![unlimited("administrator")])]);
     (node, key)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_credential_never_falls_back_to_local() {
-    let (node, key) = node_with_reader();
+    let (node, key) = node_with_viewer();
     let local = serve(node.engine.clone(), settings()).await;
     assert_eq!(local.status().await, OK);
-    assert_eq!(local.with_token(&key).identity().await.principal, "key:reader");
-    assert_eq!(local.with_token(&key).get("/v1/identity").await.json().await["principal"], "key:reader");
+    assert_eq!(local.with_token(&key).identity().await.principal, "key:viewer");
+    assert_eq!(local.with_token(&key).get("/v1/identity").await.json().await["principal"], "key:viewer");
     for (client, expected) in [
-        (local.with_token(&api_key("reader", [9; 32]).0), BAD_KEY),
-        (local.with_token(&key.replace("_reader", "_other")), BAD_KEY),
+        (local.with_token(&api_key("viewer", [9; 32]).0), BAD_KEY),
+        (local.with_token(&key.replace("_viewer", "_other")), BAD_KEY),
         (local.with_token("nonsense"), BAD_TOKEN),
         (local.with_header("authorization", "Bearer"), BAD_TOKEN),
         (local.with_header("authorization", &format!("Basic {key}")), BAD_TOKEN),
@@ -49,7 +49,7 @@ async fn bad_credential_never_falls_back_to_local() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_through_a_proxy_needs_a_token() {
-    let (node, key) = node_with_reader();
+    let (node, key) = node_with_viewer();
     let local = serve(node.engine.clone(), settings()).await;
     for (name, value) in
         [("forwarded", "for=192.0.2.1"), ("x-forwarded-for", "127.0.0.1"), ("via", "1.1 proxy")]
@@ -62,10 +62,10 @@ async fn request_through_a_proxy_needs_a_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_on_one_connection_inherit_no_credential() {
-    let (node, key) = node_with_reader();
+    let (node, key) = node_with_viewer();
     let proxied = serve(node.engine.clone(), settings()).await.with_header("via", "1.1 proxy");
     let channel = proxied.channel().await.unwrap();
-    let (reader, forger) = (proxied.with_token(&key), proxied.with_token(&api_key("reader", [9; 32]).0));
+    let (reader, forger) = (proxied.with_token(&key), proxied.with_token(&api_key("viewer", [9; 32]).0));
     for (client, expected) in [(&reader, OK), (&proxied, NO_CREDENTIAL), (&forger, BAD_KEY), (&reader, OK)] {
         let found = NodeClient::new(client.over(channel.clone())).status(pb::StatusRequest {}).await;
         assert_eq!(answer(&found), expected);
@@ -74,12 +74,12 @@ async fn requests_on_one_connection_inherit_no_credential() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn local_has_the_role_of_the_settings() {
-    let (node, key) = node_with_reader();
+    let (node, key) = node_with_viewer();
     let identity = serve(node.engine.clone(), settings()).await.identity().await;
     assert_eq!(identity.principal, "local");
     assert_eq!(identity.permissions, ["chain", "events", "rules", "submit", "node", "audit", "bridge"]);
     for (role, status, audit) in [
-        (Some("reader"), OK, NO_PERMISSION),
+        (Some("viewer"), OK, NO_PERMISSION),
         (Some("unknown"), NO_PERMISSION, NO_PERMISSION),
         (None, NO_CREDENTIAL, NO_CREDENTIAL),
     ] {
@@ -93,12 +93,12 @@ async fn local_has_the_role_of_the_settings() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_decides_over_a_certificate() {
-    let ((node, key), authority) = (node_with_reader(), Authority::new());
+    let ((node, key), authority) = (node_with_viewer(), Authority::new());
     let anonymous = authority.serve(node.engine.clone(), settings()).await;
     let [admin, unknown] = ["admin", "unknown"].map(|name| anonymous.with_certificate(authority.issue(name)));
     assert_eq!(admin.identity().await.principal, "cert:admin");
     assert_eq!(admin.get("/v1/audit").await.answer().await, OK);
-    assert_eq!(admin.with_token(&key).identity().await.principal, "key:reader");
+    assert_eq!(admin.with_token(&key).identity().await.principal, "key:viewer");
     assert_eq!(admin.with_token(&key).get("/v1/audit").await.answer().await, NO_PERMISSION);
     assert_eq!(admin.with_token("nonsense").status().await, BAD_TOKEN);
     assert_eq!(unknown.status().await, NO_PERMISSION);
@@ -107,7 +107,7 @@ async fn token_decides_over_a_certificate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_replaces_a_certificate_only_if_the_settings_allow_it() {
-    let ((node, key), authority) = (node_with_reader(), Authority::new());
+    let ((node, key), authority) = (node_with_viewer(), Authority::new());
     let foreign = Authority::new();
     for (token_replaces_certificate, with_token, with_nothing) in
         [(false, NO_CERTIFICATE, NO_CERTIFICATE), (true, OK, NO_CREDENTIAL)]
@@ -126,7 +126,7 @@ async fn token_replaces_a_certificate_only_if_the_settings_allow_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_certificate_from_after_the_revocation_is_valid() {
-    let ((mut node, _), authority) = (node_with_reader(), Authority::new());
+    let ((mut node, _), authority) = (node_with_viewer(), Authority::new());
     node.govern(vec![revoke("cert:admin")]);
     let anonymous = authority.serve(node.engine.clone(), settings()).await;
     assert_eq!(anonymous.with_certificate(authority.issue("admin")).status().await, REVOKED);
@@ -136,7 +136,7 @@ async fn only_a_certificate_from_after_the_revocation_is_valid() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_certificate_counts_as_none_beside_an_api_key() {
-    let ((mut node, key), authority) = (node_with_reader(), Authority::new());
+    let ((mut node, key), authority) = (node_with_viewer(), Authority::new());
     node.govern(vec![revoke("cert:admin")]);
     for (token_replaces_certificate, expected) in [(false, REVOKED), (true, OK)] {
         let access = AccessSettings { token_replaces_certificate, ..settings() };
@@ -159,8 +159,8 @@ async fn is_limited(request: impl AsyncFn() -> String) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limits_each_principal_alone_and_never_local() {
-    let (mut node, key) = node_with_reader();
-    let other = node.register_key("other", vec![grant("reader", "acme")]);
+    let (mut node, key) = node_with_viewer();
+    let other = node.register_key("other", vec![grant("viewer", "acme")]);
     let access = AccessSettings { requests_per_second: NonZeroU32::MIN, ..settings() };
     let local = serve(node.engine.clone(), access).await;
     let (reader, forger) = (local.with_token(&key), local.with_token(&api_key("other", [9; 32]).0));
@@ -173,32 +173,32 @@ async fn rate_limits_each_principal_alone_and_never_local() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn log_describes_a_login_a_decision_and_a_request_above_the_rate() {
-    let ((node, key), folder) = (node_with_reader(), tempfile::tempdir().unwrap());
+    let ((node, key), folder) = (node_with_viewer(), tempfile::tempdir().unwrap());
     let access = AccessSettings { requests_per_second: NonZeroU32::MIN, ..settings() };
     let (local, _stop) = serve_with_log(&node, access, folder.path()).await;
     let (reader, path) = (local.with_token(&key), "/v1/state/ip/203.0.113.7?tenant=acme");
     assert_eq!(reader.get(path).await.answer().await, OK);
     assert!(is_limited(async || reader.grpc_status().await).await);
 
-    let deciding = "key:reader is reader of tenant acme, clearance 0";
+    let deciding = "key:viewer is viewer of tenant acme, clearance 0";
     for mut fields in [
         json!({ "kind": "login", "result": "ok", "reason": "API key", "from": "127.0.0.1" }),
         json!({ "kind": "decision", "result": "ok", "object": "Subjects acme ip 203.0.113.7", "tenant": "acme", "reason": deciding }),
         json!({ "kind": "decision", "result": "api.rate", "method": "Status" }),
     ] {
-        fields["principal"] = "key:reader".into();
+        fields["principal"] = "key:viewer".into();
         expect_line(&local, fields).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_a_quorum_decides_by_its_certified_rights_and_logs_their_height() {
-    let ((mut node, key), folder) = (node_with_reader(), tempfile::tempdir().unwrap());
+    let ((mut node, key), folder) = (node_with_viewer(), tempfile::tempdir().unwrap());
     let (local, _stop) = serve_with_log(&node, settings(), folder.path()).await;
-    let (new_key, registration) = key_principal("new", 0, vec![grant("reader", "acme")]);
+    let (new_key, registration) = key_principal("new", 0, vec![grant("viewer", "acme")]);
     let (reader, new) = (local.with_token(&key), local.with_token(&new_key));
 
-    let changes = [revoke("key:reader"), registration].map(|action| node.governance_item(action));
+    let changes = [revoke("key:viewer"), registration].map(|action| node.governance_item(action));
     let uncertified = node.apply(changes.to_vec());
     node.status.send_modify(|status| status.state = NodeState::Waiting("no quorum".into()));
     assert_eq!([reader.status().await, new.status().await], [OK, BAD_KEY]);
@@ -208,10 +208,10 @@ async fn node_without_a_quorum_decides_by_its_certified_rights_and_logs_their_he
     assert_eq!([reader.status().await, new.status().await], [BAD_KEY, OK]);
 
     for (principal, method, result, height) in [
-        ("key:reader", "Status", "ok", 1),
-        ("key:reader", "GET /v1/audit", "authz.deny.permission", 1),
+        ("key:viewer", "Status", "ok", 1),
+        ("key:viewer", "GET /v1/audit", "authz.deny.permission", 1),
         ("key:new", "Status", "authn.deny.api_key", 1),
-        ("key:reader", "GET /v1/status", "authn.deny.api_key", 2),
+        ("key:viewer", "GET /v1/status", "authn.deny.api_key", 2),
         ("key:new", "Status", "ok", 2),
     ] {
         let fields = json!({ "principal": principal, "method": method, "result": result, "height": height });

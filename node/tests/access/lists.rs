@@ -26,11 +26,11 @@ use crate::test_node::rights::grant;
 const ADDRESS: &str = "203.0.113.7";
 const NOT_FOUND: &str = "404 api.not_found";
 
-/// Returns a node with a producer of each tenant, its client `local`, and a reader of globex.
+/// Returns a node with a producer of each tenant, its client `local`, and a viewer of globex.
 async fn start() -> (Node, [Account; 3], Client, Client) {
     let (mut node, accounts) = (Node::new(), TENANTS.map(account));
     node.govern(accounts.iter().map(system_items::register).collect());
-    let key = node.register_key("globex", vec![grant("reader", "globex")]);
+    let key = node.register_key("globex", vec![grant("viewer", "globex")]);
     let local = serve(node.engine.clone(), settings()).await;
     let globex = local.with_token(&key);
     (node, accounts, local, globex)

@@ -53,7 +53,7 @@ pub async fn expect_line(local: &Client, fields: Value) -> Vec<Value> {
 async fn flood_of_a_producer_erases_no_line_and_stops_no_client() {
     let (mut node, folder) = (Node::new(), tempfile::tempdir().unwrap());
     let [producer, reader] =
-        ["producer", "reader"].map(|role| node.register_key(role, vec![grant(role, "acme")]));
+        ["producer", "viewer"].map(|role| node.register_key(role, vec![grant(role, "acme")]));
     // A line for each request of the flood would fill these files twice.
     let rotation = Rotation { file_bytes: 100_000, files_kept: 1, keep_hours: 1 };
     let log = Log::open(&folder.path().join("audit"), rotation).unwrap();
@@ -67,7 +67,7 @@ async fn flood_of_a_producer_erases_no_line_and_stops_no_client() {
     }
     assert_eq!(reader.get("/v1/blocks/1").await.answer().await, OK);
 
-    let lines = expect_line(&local, json!({ "principal": "key:reader", "object": "height 1" })).await;
+    let lines = expect_line(&local, json!({ "principal": "key:viewer", "object": "height 1" })).await;
     assert!(lines.iter().any(|line| line["object"] == "/v1/rules" && line["principal"] == "key:producer"));
     assert!(lines.len() < 50, "{}", lines.len());
     expect_line(&local, json!({ "method": "Item", "object": "", "reason": "summary beyond the budget" }))

@@ -15,7 +15,7 @@ use crate::test_node::rights::{grant, principal, revoke, set_principal};
 /// Returns a node on which the user `alice` and the group `soc` may read.
 fn node_with_readers() -> Node {
     let mut node = Node::new();
-    let reader = |name| principal(name, vec![grant("reader", "acme")]);
+    let reader = |name| principal(name, vec![grant("viewer", "acme")]);
     node.govern(vec![reader("user:corp/alice"), reader("group:corp/soc")]);
     node
 }
@@ -111,14 +111,14 @@ async fn suspension_excludes_one_member_of_a_group_even_after_a_new_login() {
     assert_eq!([eve.status().await, carol.status().await], [REVOKED, OK]);
     node.govern(vec![set("user:corp/eve", 1, vec![], false)]);
     assert_eq!(eve.status().await, OK);
-    node.govern(vec![set("group:corp/soc", 1, vec![grant("reader", "acme")], true)]);
+    node.govern(vec![set("group:corp/soc", 1, vec![grant("viewer", "acme")], true)]);
     assert_eq!([carol.status().await, alice.status().await], [NO_PERMISSION, OK], "alice has her own grant");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_issuer_stops_only_a_node_that_never_had_its_keys() {
     let (mut node, mut issuer) = (node_with_readers(), Issuer::start().await);
-    let key = node.register_key("ci", vec![grant("reader", "acme")]);
+    let key = node.register_key("ci", vec![grant("viewer", "acme")]);
     let early = serve(node.engine.clone(), issuer.settings()).await;
     assert_eq!(early.with_token(&issuer.token("alice")).status().await, OK);
     issuer.stop().await;

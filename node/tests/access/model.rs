@@ -10,6 +10,7 @@ use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::agents::issue_ticket;
 use cybermesh_fixtures::cluster::{GENESIS_TIME_US, producer};
 use cybermesh_fixtures::events::signed_redrive;
+use cybermesh_fixtures::readers::{periods, set_reader};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteStatement};
@@ -38,7 +39,7 @@ const BLOCK_EVENTS: usize = 16;
 const RANDOM_MEMBERS: usize = 6;
 
 const ROLES: [(&str, &str); 7] = [
-    ("reader", "chain events rules"),
+    ("viewer", "chain events rules"),
     ("analyst", "chain events rules submit"),
     ("operator", "chain events rules submit node"),
     ("auditor", "chain events rules node audit"),
@@ -130,6 +131,7 @@ impl Member {
             Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
                 self.sees_streams_of(scope)
             }
+            Space::Readers => self.has_for("events", scope) || self.has_for("submit", scope),
             _ if scope != "*" => self.has_unlimited("events"),
             Space::Due | Space::AgentDue | Space::AgentClock | Space::Review => self.has_for("rules", "*"),
             Space::Roles | Space::Principals | Space::RightsRevision => self.has_for("audit", "*"),
@@ -220,7 +222,7 @@ fn random_grant(rng: &mut Rng) -> Grant {
 fn all_grants(rng: &mut Rng) -> Vec<Vec<Grant>> {
     let ended = Grant { expires_at_ms: 1, ..unlimited("administrator") };
     let mut all = vec![
-        vec![Grant { clearance: 1, ..grant("reader", "acme") }, ended],
+        vec![Grant { clearance: 1, ..grant("viewer", "acme") }, ended],
         vec![Grant { clearance: 2, layer: Some(3), ..grant("producer", "globex") }],
         // The limits of these two grants must not combine.
         vec![Grant { clearance: 3, ..grant("analyst", "initech") }, grant("agent", "*")],
@@ -306,6 +308,7 @@ impl Model {
         let mut producers = Producers::new(rng);
         actions.extend(producers.accounts.iter().map(system_items::register));
         actions.extend(TENANTS.map(set_policy));
+        actions.extend(TENANTS.map(|tenant| set_reader(tenant, "soc", 0, periods(0, 1))));
         let rights: Vec<_> = actions.into_iter().map(|action| node.governance_item(action)).collect();
         // The last block has joint scores, whose rules bind one tenant or all.
         let sharing = vec![node.governance_item(system_items::parameters(&[("shared_findings", 1)]))];

@@ -23,7 +23,7 @@ fn bytes(text: &Value) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeats_and_links_need_the_permission_node() {
     let mut node = Node::new();
-    let reader = node.register_key("reader", vec![unlimited("reader")]);
+    let reader = node.register_key("viewer", vec![unlimited("viewer")]);
     let head = node.decide(Vec::new());
     let statement = HeartbeatStatement {
         chain: node.chain_id(),

@@ -156,7 +156,7 @@ async fn rows_are_listed_and_given_only_if_visible() {
     let common =
         [Space::Subjects, Space::Rules, Space::Due, Space::Streams, Space::Offenses, Space::Principals];
     let of_policies = [Space::Policies, Space::Revisions, Space::Activity, Space::Usage, Space::Proposals];
-    for space in common.into_iter().chain(of_policies) {
+    for space in common.into_iter().chain(of_policies).chain([Space::Readers]) {
         assert!(spaces.contains(&(space as u8)), "the chain has no row of {space:?}");
     }
     for member in model.serve().await.1 {
@@ -226,7 +226,7 @@ async fn refusal_does_not_tell_whether_shared_findings_made_a_rule_for_another_t
     let finding = items::event(acme, 1, 1, GENESIS_TIME_US / 1000, "ip", found);
     let finding = Event { network: "vectors".into(), severity_id: 6, ..finding };
     model.node.decide(vec![items::signed_with(acme, &finding, &[Algorithm::Ed25519])]);
-    let key = model.node.register_key("globex", vec![grant("reader", "globex")]);
+    let key = model.node.register_key("globex", vec![grant("viewer", "globex")]);
     let local = serve(model.node.engine.clone(), settings()).await;
     let (mut all, mut globex) = (local.grpc().await, local.with_token(&key).grpc().await);
     let mut refusals = Vec::new();

@@ -27,8 +27,8 @@ async fn user_stream_is_not_provisioned_without_an_issuer() {
 async fn name_of_a_user_filters_its_stream_and_gives_no_right() {
     let (mut node, issuer) = (Node::new(), Issuer::start().await);
     let user = |name: &str, role| principal(&format!("user:corp/{name}"), vec![grant(role, "acme")]);
-    node.govern(vec![user("alice", "reader"), user("bob", "producer"), user("carol", "reader")]);
-    let key = node.register_key("alice", vec![grant("reader", "acme")]);
+    node.govern(vec![user("alice", "viewer"), user("bob", "producer"), user("carol", "viewer")]);
+    let key = node.register_key("alice", vec![grant("viewer", "acme")]);
     let about = |(seq, user, clearance): (u64, &str, u32)| {
         node.event_with(seq, |event| {
             event.trace.as_mut().unwrap().user = user.into();

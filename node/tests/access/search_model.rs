@@ -111,14 +111,14 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64) -> Self {
-        let cleared = |tenant| Grant { clearance: 2, ..grant("reader", tenant) };
+        let cleared = |tenant| Grant { clearance: 2, ..grant("viewer", tenant) };
         let grants = [
-            vec![unlimited("reader")],
-            vec![grant("reader", "*")],
-            vec![grant("reader", "acme")],
+            vec![unlimited("viewer")],
+            vec![grant("viewer", "*")],
+            vec![grant("viewer", "acme")],
             vec![cleared("acme")],
             // The limits of these grants must not combine.
-            vec![cleared("globex"), grant("reader", "initech"), unlimited("producer")],
+            vec![cleared("globex"), grant("viewer", "initech"), unlimited("producer")],
             vec![
                 Grant { device: "sensor-1".into(), ..cleared("initech") },
                 Grant { layer: Some(0), ..cleared("*") },

@@ -175,13 +175,13 @@ async fn revocation_of_a_required_certificate_ends_the_streams_of_its_api_key() 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_goes_on_within_a_narrowed_grant() {
     let mut node = Node::new();
-    let key = node.register_key("ci", vec![Grant { clearance: 1, ..grant("reader", "acme") }]);
+    let key = node.register_key("ci", vec![Grant { clearance: 1, ..grant("viewer", "acme") }]);
     let client = serve(node.engine.clone(), settings()).await.with_token(&key);
     let mut stream = client.get("/v1/events/stream").await;
     let secret = |node: &Node, seq| node.event_with(seq, |event| event.clearance = 1);
     node.decide(vec![secret(&node, 1)]);
     assert_eq!(stream.message().await.unwrap().data["event"]["seq"], 1);
-    let (_, narrow) = key_principal("ci", 1, vec![grant("reader", "acme")]);
+    let (_, narrow) = key_principal("ci", 1, vec![grant("viewer", "acme")]);
     node.decide(vec![secret(&node, 2), node.governance_item(narrow), node.event(3)]);
     assert_eq!(stream.message().await.unwrap().data["event"]["seq"], 3);
 }

@@ -26,7 +26,7 @@ use crate::test_node::agents::Agent;
 use crate::test_node::rights::{principal, unlimited};
 
 const ROLES: [&str; 8] =
-    ["reader", "analyst", "operator", "auditor", "administrator", "producer", "agent", "bridge"];
+    ["viewer", "analyst", "operator", "auditor", "administrator", "producer", "agent", "bridge"];
 
 /// The cells of a call: one for each of [`ROLES`], one for a principal without grants, and one for a client without a
 /// credential. An `x` allows the call.

@@ -26,7 +26,7 @@ severity_id = 5\nconfidence_bp = 10000\ncreated_at = '${record.time}'";
 const DENIAL: &str = "policy acme/private revision 1, rule pii: No personal data";
 
 /// A running gateway and its log. Dropping the value kills the process.
-struct Gateway {
+pub(super) struct Gateway {
     process: Child,
     lines: Receiver<Value>,
     seen: Vec<Value>,
@@ -41,8 +41,12 @@ impl Gateway {
             [[source]]\ntopic = 'alerts'\nto = 'ai.anomalies.v1'\nnumber = 2\nkey = 'producers/edge-2.key'\n{MAPPING}"
         );
         fs::write(dev.path("gateway.toml"), settings).unwrap();
+        Self::run(dev, "gateway --config gateway.toml")
+    }
+
+    pub(super) fn run(dev: &Dev, line: &str) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
-        command.args(["gateway", "--config", "gateway.toml"]).current_dir(dev.path(""));
+        command.args(line.split(' ')).current_dir(dev.path(""));
         let mut process = command.env("CYBERMESH_HOME", dev.path("")).stderr(Stdio::piped()).spawn().unwrap();
         let stderr = BufReader::new(process.stderr.take().unwrap());
         let (sender, lines) = sync_channel(4096);
@@ -53,7 +57,7 @@ impl Gateway {
     }
 
     /// Waits for a line of the log that has all these members, and returns it.
-    fn logged(&mut self, members: Value) -> Value {
+    pub(super) fn logged(&mut self, members: Value) -> Value {
         let has_all =
             |line: &&Value| members.as_object().unwrap().iter().all(|(name, value)| line[name] == *value);
         let begun = Instant::now();
@@ -65,6 +69,12 @@ impl Gateway {
             let line = line.unwrap_or_else(|_| panic!("no line has {members}: {:#?}", self.seen));
             self.seen.push(line);
         }
+    }
+
+    /// Kills the process with SIGKILL, and returns its whole log.
+    pub(super) fn kill(mut self) -> Vec<Value> {
+        self.process.kill().unwrap();
+        self.seen.drain(..).chain(self.lines.iter()).collect()
     }
 }
 

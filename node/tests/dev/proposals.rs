@@ -91,7 +91,7 @@ fn policies_propose_and_deny_and_two_operators_approve() {
     dev.administer("policy remove */ssh");
     dev.administer("policy add ssh.yaml");
     dev.administer("policy add trial.yaml --shadow");
-    dev.administer("auth register globex --role reader --tenant globex --out globex.token");
+    dev.administer("auth register globex --role viewer --tenant globex --out globex.token");
     dev.administer("auth register firewall --role agent --tenant acme --out firewall.token");
 
     rule_of_a_policy_names_its_cause_and_can_be_lifted(&dev);

@@ -23,6 +23,23 @@ fn until_all(dev: &Dev, series: &[(&str, f64)], condition: fn(&f64, &f64) -> boo
     });
 }
 
+/// Registers a reader with one period, extends it, and checks the metrics of the alert.
+pub(super) fn count_the_periods_of_a_reader(dev: &Dev) {
+    let left = r#"reader_periods_left{reader="soc",tenant="acme"}"#;
+    dev.exits(0, "keys create soc.key --role reader --periods 1 --open-keys");
+    dev.administer("reader set soc soc.key.pub --tenant acme");
+    until_all(dev, &[(left, 1.0), ("readers_ending", 1.0)], f64::eq);
+    dev.exits(0, "reader extend soc.key --periods 35");
+    dev.administer("reader set soc soc.key.pub --tenant acme");
+    until_all(dev, &[(left, 36.0), ("readers_ending", 0.0)], f64::eq);
+    until_all(
+        dev,
+        &[(r#"reader_seconds_left{reader="soc",tenant="acme"}"#, 35.0 * 30.0 * 86_400.0)],
+        f64::ge,
+    );
+    assert_eq!(dev.line("reader list --tenant acme")["result"], "acme has 1 reader");
+}
+
 /// Makes a rule of each origin, a denial and a verdict, and checks their metrics.
 pub(super) fn count_an_attack(dev: &Dev) {
     let _agent = dev.agent("agent", "");

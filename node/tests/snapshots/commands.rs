@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use cybermesh_api::pb::SnapshotRequest;
@@ -130,6 +131,39 @@ async fn bad_files_are_refused_and_change_nothing() {
             );
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipes_carry_the_same_bytes_and_a_bad_stream_changes_nothing() {
+    let node = node_in_second_epoch();
+    let workspace = Workspace::new();
+    let saved = save(&workspace, &node).await;
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let chain = node.chain_id().to_string();
+    let piped = workspace.run(&["snapshot", "save", "-", "--genesis", &chain, "--node", &endpoint.grpc], &[]);
+    let good = piped.stdout;
+    assert!(good == fs::read(workspace.folder.path().join("backup")).unwrap());
+    assert!(String::from_utf8_lossy(&piped.stderr).contains(saved["state_root"].as_str().unwrap()));
+
+    let home = workspace.folder.path().join("new");
+    fs::remove_dir_all(home.join("data")).unwrap();
+    let load = |bytes: &[u8]| {
+        fs::write(workspace.folder.path().join("stream"), bytes).unwrap();
+        // A copy in the temporary folder would fail.
+        let line = r#"cat stream | TMPDIR=/nowhere "$0" --output json snapshot load - --home new"#;
+        let mut shell = Command::new("sh");
+        shell.args(["-c", line, env!("CARGO_BIN_EXE_cybermesh")]).current_dir(workspace.folder.path());
+        shell.output().unwrap()
+    };
+    let entries = || fs::read_dir(&home).unwrap().map(|entry| entry.unwrap().path()).collect::<BTreeSet<_>>();
+    let before = entries();
+    let (last, cut) = good.split_last().unwrap();
+    for bytes in [&[][..], cut, &[cut, &[last ^ 1]].concat(), &[&good[..], &[0]].concat()] {
+        assert_eq!(load(bytes).status.code(), Some(6));
+        assert_eq!(entries(), before);
+    }
+    let loaded: Value = serde_json::from_slice(&load(&good).stdout).unwrap();
+    assert_eq!(loaded["state_root"], saved["state_root"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

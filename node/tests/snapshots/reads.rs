@@ -263,7 +263,7 @@ async fn first<T>(response: Result<Response<Streaming<T>>, Status>) -> Result<()
 /// Returns a node whose history has filled one tile, and the API key of a reader.
 fn grown_node() -> (Node, String) {
     let mut node = Node::new();
-    let token = node.register_key("reader", vec![grant("reader", "globex")]);
+    let token = node.register_key("viewer", vec![grant("viewer", "globex")]);
     grow(&mut node, 280);
     (node, token)
 }

@@ -103,6 +103,7 @@ pub(crate) fn event(signed: &SignedEvent) -> Value {
         "payload_text": payload_text,
         "payload_bytes": event.payload.len(),
         "encrypted": encrypted,
+        "reader": event.encryption.as_ref().map(|encryption| encryption.reader.as_str()),
         "algorithms": signed.seal().algorithms().map(|algorithm| algorithm.name()).collect::<Value>(),
         "resource": event.resource.as_str(),
         "device_id": event.device_id.as_str(),

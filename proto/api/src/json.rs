@@ -140,6 +140,15 @@ pub fn event(bare: &BareEvent) -> types::Event {
         clearance: event.clearance,
         tlp: (1..).zip(TLP).find(|(number, _)| *number == event.tlp).map(|(_, marking)| marking),
         encrypted: event.encryption.is_some(),
+        encryption: event.encryption.as_ref().map(|encryption| types::Encryption {
+            scheme: encryption.scheme,
+            reader: encryption.reader.clone(),
+            recipient: Digest::from_slice(&encryption.recipient)
+                .map(|hash| hash.to_string())
+                .unwrap_or_default(),
+            encapsulation: STANDARD.encode(&encryption.encapsulation),
+            person: optional(&encryption.person),
+        }),
         content_type: optional(&event.content_type),
         payload: STANDARD.encode(&event.payload),
         trace: Trace {
@@ -153,7 +162,9 @@ pub fn event(bare: &BareEvent) -> types::Event {
     }
 }
 
-fn data(event: &Event) -> Option<Value> {
+/// Parses a payload, if it is unencrypted JSON of a bounded size.
+#[must_use]
+pub fn data(event: &Event) -> Option<Value> {
     let media_type = event.content_type.split(';').next()?.trim().to_ascii_lowercase();
     let is_json = media_type == "application/json" || media_type.ends_with("+json");
     if !is_json || event.encryption.is_some() || !is_within_limits(&event.payload) {
@@ -359,6 +370,19 @@ mod tests {
         let change = AgentChange { agent, from: Reachability::Healthy, to: Reachability::Stale };
         let AuditFields { method, object, tenant, .. } = AuditFields::of(&AuditEntry::Agent(change));
         assert_eq!([method, object, tenant], [action, "acme/a", "acme"]);
+    }
+
+    #[test]
+    fn encrypted_event_has_all_that_a_reader_needs() {
+        let encryption = Some(cybermesh_fixtures::readers::encryption());
+        let encrypted = Event { encryption, ..anomaly(&producer("det-1", Algorithm::MlDsa44), 1) };
+        let json =
+            serde_json::to_value(event(&BareEvent::decode(encrypted.encode_to_vec()).unwrap())).unwrap();
+        let expected = json!({
+            "scheme": 1, "reader": "soc", "recipient": "01".repeat(32), "encapsulation": STANDARD.encode([2; 1120]),
+            "person": null,
+        });
+        assert_eq!(json["encryption"], expected);
     }
 
     #[test]

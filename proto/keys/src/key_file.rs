@@ -21,6 +21,9 @@
 //! modified block decrypts to a key that does not match its `public` line. The checksum in `seal` detects
 //! blocks that were swapped, relabeled or removed.
 //!
+//! If the Ed25519 key is in a token, the first block has only the lines `use`, `ed25519` (the public key) and `uri`. The
+//! URI names a library, so the seal covers the URI and is checked first.
+//!
 //! This module creates files with mode 0600, never overwrites a file, and refuses a file that other users can
 //! access.
 
@@ -37,11 +40,15 @@ use pkcs8::{AlgorithmIdentifierRef, ObjectIdentifier, PrivateKeyInfoRef, SecretD
 use zeroize::Zeroizing;
 
 use crate::block::{decrypt_block, decryption_failed, encrypt_block};
+use crate::token::{IfMissing, Token};
 use crate::{KeyError, KeyRole, KeySet, Seed, Signer as _, Use};
 
 const TITLE: &str = "CyberMesh private keys";
 const BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
+/// The texts before the public key and before the URI of a key in a token.
+const TOKEN_KEY: &str = "use: sign\ned25519: ";
+const TOKEN_URI: &str = "\nuri: ";
 
 /// A valid file has at most four blocks of less than 1 KiB each.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -83,8 +90,12 @@ pub fn open_key_file(path: &Path, passphrase: &str) -> Result<KeySet, KeyError> 
 /// Encrypts the keys and returns the text of a key file.
 pub fn key_text(keys: &KeySet, passphrase: &str) -> Result<String, KeyError> {
     let (role, kid) = (keys.role().as_str(), keys.key_list().kid());
-    let checksum = checksum(keys.role(), keys.keys())?;
+    let token = keys.token().map(|token| (token.uri.as_str(), token.public.clone()));
+    let checksum = checksum(keys.role(), token.as_ref(), keys.keys())?;
     let mut text = format!("{TITLE}\nversion: 1\nrole: {role}\nkid: {kid}\nseal: {checksum}\n");
+    if let Some((uri, public)) = token {
+        text.push_str(&format!("\n{TOKEN_KEY}{}{TOKEN_URI}{uri}\n", hex::encode(public)));
+    }
     for (purpose, seed) in keys.keys() {
         let public = sha256(&[&seed.public_key()?]);
         let block = encrypt(seed, passphrase)?;
@@ -122,6 +133,13 @@ pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
     if rest.matches(BEGIN).count() > BLOCKS_MAX {
         return Err(KeyError::format("the file contains too many keys"));
     }
+    let mut token = None;
+    if let Some(block) = rest.strip_prefix(TOKEN_KEY) {
+        let invalid = || KeyError::format("the `ed25519` or `uri` line is missing or invalid");
+        let (public, after) = block.split_once(TOKEN_URI).ok_or_else(invalid)?;
+        let (uri, after) = after.split_once('\n').ok_or_else(invalid)?;
+        (token, rest) = (Some((uri, hex::decode(public).map_err(|_| invalid())?)), after);
+    }
     let mut keys = Vec::new();
     while !rest.trim().is_empty() {
         let (header, after) =
@@ -132,10 +150,13 @@ pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
         keys.push((check_block_header(header, &seed)?, seed));
         rest = after;
     }
-    if checksum(role, &keys)? != stored_checksum {
-        return Err(KeyError::format("the role, uses or keys do not match the `seal` line"));
+    if checksum(role, token.as_ref(), &keys)? != stored_checksum {
+        return Err(KeyError::format("the role, uses, keys or URI do not match the `seal` line"));
     }
-    let set = KeySet::new(role, keys)?;
+    // A file without a secret seed has a seal that any party can compute.
+    role.check(token.is_some(), &keys)?;
+    let token = token.map(|(uri, public)| Token::open(uri, passphrase, Some(public), IfMissing::Fail));
+    let set = KeySet::new(role, token.transpose()?, keys)?;
     if set.key_list().kid() == kid {
         Ok(set)
     } else {
@@ -145,9 +166,18 @@ pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
 
 /// Hashes the role, the uses and the keys, with inputs of fixed length. Computing the checksum requires every
 /// seed.
-fn checksum(role: KeyRole, keys: &[(Use, Seed)]) -> Result<Digest, KeyError> {
-    let mut bytes =
-        Zeroizing::new(format!("cybermesh key file 1 {} {}\n", role.as_str(), keys.len()).into_bytes());
+fn checksum(
+    role: KeyRole,
+    token: Option<&(&str, Vec<u8>)>,
+    keys: &[(Use, Seed)],
+) -> Result<Digest, KeyError> {
+    let count = keys.len() + usize::from(token.is_some());
+    let mut bytes = Zeroizing::new(format!("cybermesh key file 1 {} {count}\n", role.as_str()).into_bytes());
+    if let Some((uri, public)) = token {
+        bytes.extend_from_slice(sha256(&[uri.as_bytes()]).as_bytes());
+        bytes.extend_from_slice(sha256(&[public]).as_bytes());
+        bytes.extend_from_slice(b"sign pkcs11\n");
+    }
     for (purpose, seed) in keys {
         bytes.extend_from_slice(seed.expose());
         bytes.extend_from_slice(sha256(&[&seed.public_key()?]).as_bytes());

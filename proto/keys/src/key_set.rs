@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::seed::SigningKey;
+use crate::token::{IfMissing, Token};
 use crate::{KeyError, Seed, SignError, Signer};
 
 /// The role of a key set's owner.
@@ -45,6 +46,8 @@ pub enum Use {
 /// All keys of one owner. Each key has its own seed, so it can be replaced separately.
 pub struct KeySet {
     role: KeyRole,
+    /// The Ed25519 key that signs, if it is not among `keys`.
+    token: Option<Token>,
     keys: Vec<(Use, Seed)>,
     key_list: KeyList,
     signing: Vec<SigningKey>,
@@ -61,6 +64,21 @@ impl KeyRole {
             Self::Agent => "agent",
             Self::Administrator => "administrator",
             Self::Validator => "validator",
+        }
+    }
+
+    /// Fails unless `keys`, after the key in a token, are exactly the keys that the role needs.
+    pub(crate) fn check(self, has_token: bool, keys: &[(Use, Seed)]) -> Result<(), KeyError> {
+        let in_token = has_token.then_some((Use::Sign, Algorithm::Ed25519));
+        let seeds = keys.iter().map(|(purpose, seed)| (*purpose, seed.algorithm()));
+        let has: Vec<_> = in_token.into_iter().chain(seeds).collect();
+        if has_token && matches!(self, Self::Forwarder | Self::Agent) {
+            Err(KeyError::format(format!("the role {} cannot use a token", self.as_str())))
+        } else if Algorithm::ALL.into_iter().any(|level| level.ml_dsa().is_some() && self.uses(level) == has)
+        {
+            Ok(())
+        } else {
+            Err(KeyError::format(format!("the keys do not match the role {}", self.as_str())))
         }
     }
 
@@ -88,7 +106,30 @@ impl KeySet {
     pub fn generate(role: KeyRole, post_quantum: Algorithm) -> Result<Self, KeyError> {
         let seed = |(purpose, algorithm)| Ok((purpose, Seed::generate(algorithm)?));
         let keys = role.uses(post_quantum).into_iter().map(seed).collect::<Result<_, KeyError>>()?;
-        Self::new(role, keys)
+        Self::new(role, None, keys)
+    }
+
+    /// Works like [`Self::generate`], but the token of a `pkcs11:` URI generates the Ed25519 key, unless it has the key
+    /// already. `passphrase` is the PIN, unless the URI has a `pin-source`.
+    pub fn generate_in_token(
+        role: KeyRole,
+        post_quantum: Algorithm,
+        uri: &str,
+        passphrase: &str,
+    ) -> Result<Self, KeyError> {
+        let others = Self::generate(role, post_quantum)?.keys.split_off(1);
+        role.check(true, &others)?;
+        Self::new(role, Some(Token::open(uri, passphrase, None, IfMissing::Generate)?), others)
+    }
+
+    /// Imports the Ed25519 key into a token, and forgets its seed. The kid stays. A key that is in a token already only
+    /// gets the new URI.
+    pub fn move_to_token(mut self, uri: &str, passphrase: &str) -> Result<Self, KeyError> {
+        let if_missing =
+            if self.token.is_some() { IfMissing::Fail } else { IfMissing::Import(self.keys.remove(0).1) };
+        self.role.check(true, &self.keys)?;
+        let public = self.key_list.key(Algorithm::Ed25519).map(<[u8]>::to_vec);
+        Self::new(self.role, Some(Token::open(uri, passphrase, public, if_missing)?), self.keys)
     }
 
     /// Derives keys from known seeds. `seed(n)` returns the seed of the n-th key.
@@ -99,20 +140,18 @@ impl KeySet {
     ) -> Result<Self, KeyError> {
         let uses = role.uses(post_quantum).into_iter().enumerate();
         let keys = uses.map(|(n, (purpose, algorithm))| (purpose, Seed::from_bytes(algorithm, seed(n))));
-        Self::new(role, keys.collect())
+        Self::new(role, None, keys.collect())
     }
 
     /// Creates a key set, and fails unless `keys` are exactly the keys that the role needs.
-    pub(crate) fn new(role: KeyRole, keys: Vec<(Use, Seed)>) -> Result<Self, KeyError> {
-        let has: Vec<_> = keys.iter().map(|(purpose, seed)| (*purpose, seed.algorithm())).collect();
-        if !Algorithm::ALL.into_iter().any(|level| level.ml_dsa().is_some() && role.uses(level) == has) {
-            return Err(KeyError::format(format!("the keys do not match the role {}", role.as_str())));
-        }
+    pub(crate) fn new(role: KeyRole, token: Option<Token>, keys: Vec<(Use, Seed)>) -> Result<Self, KeyError> {
+        role.check(token.is_some(), &keys)?;
+        let in_token = token.iter().map(|token| Ok((Algorithm::Ed25519, token.public.clone())));
         let signs = keys.iter().filter(|(purpose, _)| *purpose == Use::Sign).map(|(_, seed)| seed);
-        let public = signs.clone().map(|seed| Ok((seed.algorithm(), seed.public_key()?)));
+        let public = in_token.chain(signs.clone().map(|seed| Ok((seed.algorithm(), seed.public_key()?))));
         let key_list = KeyList::new(public.collect::<Result<_, KeyError>>()?)?;
         let signing = signs.map(Seed::expand).collect::<Result<_, _>>()?;
-        Ok(Self { role, keys, key_list, signing })
+        Ok(Self { role, token, keys, key_list, signing })
     }
 
     /// Returns the owner's role.
@@ -121,17 +160,29 @@ impl KeySet {
         self.role
     }
 
+    pub(crate) fn token(&self) -> Option<&Token> {
+        self.token.as_ref()
+    }
+
+    /// Returns the seeds that are in memory.
     pub(crate) fn keys(&self) -> &[(Use, Seed)] {
         &self.keys
     }
 
     /// The public keys, each with its use.
     pub fn public_keys(&self) -> Result<Vec<(Use, Algorithm, Vec<u8>)>, KeyError> {
-        self.keys.iter().map(|(purpose, seed)| Ok((*purpose, seed.algorithm(), seed.public_key()?))).collect()
+        let in_token =
+            self.token.iter().map(|token| Ok((Use::Sign, Algorithm::Ed25519, token.public.clone())));
+        let seeds =
+            self.keys.iter().map(|(purpose, seed)| Ok((*purpose, seed.algorithm(), seed.public_key()?)));
+        in_token.chain(seeds).collect()
     }
 
     /// Signs with a single algorithm, for producers that are registered as Ed25519-only.
     pub fn sign_half(&self, algorithm: Algorithm, message: &[u8]) -> Result<Vec<u8>, SignError> {
+        if let (Some(token), Algorithm::Ed25519) = (&self.token, algorithm) {
+            return Ok(token.sign(message)?);
+        }
         let key = self.signing.iter().find(|key| key.algorithm() == algorithm);
         Ok(key.ok_or(SignError::Missing(algorithm.name()))?.sign(message)?)
     }
@@ -187,7 +238,16 @@ impl Signer for KeySet {
     }
 
     fn sign(&self, message: &[u8]) -> Result<Vec<(Algorithm, Vec<u8>)>, SignError> {
-        self.signing.iter().map(|key| Ok((key.algorithm(), key.sign(message)?))).collect()
+        let in_token = self.token.iter().map(|token| Ok((Algorithm::Ed25519, token.sign(message)?)));
+        in_token.chain(self.signing.iter().map(|key| Ok((key.algorithm(), key.sign(message)?)))).collect()
+    }
+
+    fn token_uri(&self) -> Option<&str> {
+        self.token.as_ref().map(|token| token.uri.as_str())
+    }
+
+    fn outage(&self) -> Option<String> {
+        self.token.as_ref()?.outage()
     }
 }
 

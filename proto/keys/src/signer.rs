@@ -24,6 +24,16 @@ pub trait Signer: Send + Sync {
 
     /// Returns one signature for each key of the key list, ascending by algorithm.
     fn sign(&self, message: &[u8]) -> Result<Vec<(Algorithm, Vec<u8>)>, SignError>;
+
+    /// Returns the URI of the token that holds a key. Such a signer may take a second, and its errors may pass.
+    fn token_uri(&self) -> Option<&str> {
+        None
+    }
+
+    /// Returns the reason why the token cannot sign now. The call does not wait for the token.
+    fn outage(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Concatenates the signatures that the chain's scheme requires.

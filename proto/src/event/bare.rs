@@ -8,7 +8,7 @@ use prost::Message as _;
 use super::encoding::{EVENT, PAYLOAD_FIELD, split_around};
 use super::fields::check_fields;
 use crate::domain::Domain;
-use crate::event_type::is_exempt;
+use crate::event_type::{is_evidence, is_exempt};
 use crate::hash::{sha256, tagged_parts};
 use crate::limits::EVENT_BYTES_MAX;
 use crate::message::pb::control::v1::Migration;
@@ -62,7 +62,7 @@ impl BareEvent {
     pub fn migrate(mut self, operator: Kid, migration: &Migration) -> Result<Self, Refusal> {
         let rule = |holds: bool, note: &'static str| ensure(holds, Code::RedriveMigration, || note.into());
         let event = &mut self.event;
-        let is_finding = !is_exempt(&event.r#type) && !event.r#type.starts_with("Evidence.");
+        let is_finding = !is_exempt(&event.r#type) && !is_evidence(&event.r#type);
         rule(is_finding, "only a finding can be migrated")?;
         rule(event.encryption.is_none(), "the payload is encrypted")?;
         rule(event.custody.is_empty(), "custodians have signed the payload")?;

@@ -31,7 +31,7 @@ pub(super) struct Schema(&'static str, &'static [Kind]);
 
 const SIGNATURES: Kind = NestedList(&[Blob, Enum, Blob]);
 const TRACE: Kind = Nested(&[Blob; 5]);
-const ENCRYPTION: Kind = Nested(&[U32, Blob, Blob, Blob]);
+const ENCRYPTION: Kind = Nested(&[U32, Blob, Blob, Blob, Blob]);
 const CUSTODY: Kind = NestedList(&[Blob, U64, Blob, SIGNATURES]);
 const LABELS: Kind = NestedList(&[Blob, Blob]);
 
@@ -199,8 +199,9 @@ mod tests {
             encryption: Some(pb::Encryption {
                 scheme: u32::MAX,
                 recipient: vec![1],
-                wrapped_key: vec![1],
-                nonce: vec![1],
+                encapsulation: vec![1],
+                reader: text(),
+                person: text(),
             }),
             custody: vec![pb::CustodyHop { kid: vec![1], at_ms: u64::MAX, note: text(), signatures }; 2],
             labels: vec![pb::Label::default(), pb::Label { name: text(), value: text() }],

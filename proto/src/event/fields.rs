@@ -6,7 +6,9 @@ use crate::limits::{
 };
 use crate::message::pb::event::v1::{Event, Label, Tlp};
 use crate::message::{name_is_valid, signature_halves, text_is_clean, value_is_valid};
+use crate::reader::{ENCAPSULATION_BYTES, SCHEME, is_pseudonym};
 use crate::refusal::ensure;
+use crate::scope::is_short_name;
 use crate::{Code, Digest, Refusal};
 
 /// The largest sequence number fits a signed 64-bit integer, which every language has.
@@ -19,8 +21,6 @@ const CONFIDENCE_MAX: u32 = 10_000;
 const MEDIA_TYPE_MAX: usize = 128;
 /// The limit covers version, trace id, parent id, flags.
 const TRACEPARENT_BYTES: usize = 55;
-/// The limit covers X25519 public key, ML-KEM-768 ciphertext (1,088) and the wrapped key.
-const WRAPPED_KEY_MAX: usize = 2048;
 
 pub(super) fn check_fields(event: &Event) -> Result<(), Refusal> {
     let field = |valid: bool, name: &'static str| ensure(valid, Code::EventField, || name.into());
@@ -81,10 +81,11 @@ fn check_parts(event: &Event) -> Result<(), Refusal> {
         field(text_is_clean(parent, 0, TRACEPARENT_BYTES), "trace.traceparent")?;
     }
     if let Some(encryption) = &event.encryption {
-        field(encryption.scheme == 1, "encryption.scheme")?;
+        field(encryption.scheme == SCHEME, "encryption.scheme")?;
         field(encryption.recipient.len() == 32, "encryption.recipient")?;
-        field((1..=WRAPPED_KEY_MAX).contains(&encryption.wrapped_key.len()), "encryption.wrapped_key")?;
-        field(encryption.nonce.len() == 12, "encryption.nonce")?;
+        field(encryption.encapsulation.len() == ENCAPSULATION_BYTES, "encryption.encapsulation")?;
+        field(is_short_name(&encryption.reader), "encryption.reader")?;
+        field(encryption.person.is_empty() || is_pseudonym(&encryption.person), "encryption.person")?;
     }
     field(event.custody.len() <= CUSTODY_HOPS_MAX, "custody")?;
     event.custody.iter().try_for_each(|hop| {

@@ -24,6 +24,7 @@ use crate::limits::{
     VALUE_BYTES_MAX,
 };
 use crate::pae::pae;
+use crate::reader::periods_are_valid;
 use crate::refusal::ensure;
 use crate::scope::{is_agent_path, is_scope, is_tenant};
 use crate::wire::decode_canonical;
@@ -227,8 +228,16 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
                 "mode",
             )
         }
+        Some(Action::SetReader(reader)) => check_reader(reader),
         None => field(false, "action"),
     }
+}
+
+fn check_reader(reader: &pb::SetReader) -> Result<(), Refusal> {
+    field(is_tenant(&reader.tenant), "tenant")?;
+    field(is_short_name(&reader.name), "name")?;
+    field(number_is_valid(reader.revision), "revision")?;
+    field(periods_are_valid(&reader.periods), "periods")
 }
 
 fn check_rights(rights: &pb::SetRights) -> Result<(), Refusal> {

@@ -34,7 +34,7 @@ async function runCopied(cluster, tab, text) {
 export const tests = {
   async 'the overview of a tenant ranks attackers, counts blocks, and shows no refusal'(t) {
     const cluster = await ownCluster(t, '--operator');
-    await cluster.ask('auth', 'register', 'viewer', '--role', 'reader', '--tenant', 'acme', '--out', 'viewer.token', ...KEYS);
+    await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'acme', '--out', 'viewer.token', ...KEYS);
     for (const last of [1, 2, 2]) await cluster.send({ entity_value: `192.0.2.${last}`, severity_id: 2 });
     await cluster.ask('rule', 'deny', DENIED, '--reason', 'scans', '--tenant', 'acme');
     const proxy = await startProxy(cluster.origin, { authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer.token'), 'utf8').trim()}` });

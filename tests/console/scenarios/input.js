@@ -24,7 +24,7 @@ async function enter(field, text) {
 const readerToken = lazy(async () => {
   const { cluster } = await shared();
   const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
-  await cluster.ask('auth', 'register', 'viewer', '--role', 'reader', '--tenant', '*', '--out', 'viewer.token', ...keys);
+  await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', '*', '--out', 'viewer.token', ...keys);
   return readFileSync(join(cluster.folder, 'viewer.token'), 'utf8').trim();
 });
 

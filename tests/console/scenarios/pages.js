@@ -94,7 +94,7 @@ export const tests = {
   async 'the conclusion names every tenant that blocks a subject, and a tenant proves only its own rules'(t) {
     const cluster = await ownCluster(t, '--operator');
     const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
-    await cluster.ask('auth', 'register', 'viewer', '--role', 'reader', '--tenant', 'globex', '--out', 'viewer.token', ...keys);
+    await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'globex', '--out', 'viewer.token', ...keys);
     for (const tenant of ['acme', 'globex']) await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--tenant', tenant);
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));

@@ -19,7 +19,7 @@ use cybermesh_e2e::scenarios::{
     connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full, gateway_kills,
     go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, latency, leader_kills,
     long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas, removal,
-    retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout, takeover, throttled,
+    retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout, takeover, throttled, tokens,
     topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError};
@@ -134,6 +134,7 @@ fn operation() -> Vec<Trial> {
         scenario(&[Cluster], "clock-skew", async |plan| {
             Ok(vec![("the node reported", clock_skew::run(&plan).await?)])
         }),
+        scenario(&[Cluster], "tokens", async |plan| Ok(tables::lines("refused", tokens::run(&plan).await?))),
         scenario(&[Cluster], "governance", async |plan| {
             Ok(tables::lines("done", governance::run(&plan).await?))
         }),

@@ -223,7 +223,7 @@ pub fn genesis(setup: &Setup) -> Genesis {
         principals: List::default(),
         protected: List::new(protected).unwrap(),
         // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 15,
+        protocol_version: 16,
         continues: None,
     }
 }

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use cybermesh_executor::parameters::Parameters;
 use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, keys};
+use cybermesh_fixtures::readers::{encryption, periods, set_reader};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::access::{FirstPrincipal, Grant, Permission};
 use cybermesh_proto::consensus::Item;
@@ -13,7 +14,8 @@ use cybermesh_proto::genesis::{Genesis, Role};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::event::v1::{Encryption, Event, RuleRequest};
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::reader::Reader;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 
@@ -75,7 +77,7 @@ const PATHS: [&str; 10] = [
 ];
 
 /// The roles that transactions name. The genesis lacks the last two.
-const ROLES: [&str; 5] = ["administrator", "analyst", "hunter", "reader", "visitor"];
+const ROLES: [&str; 5] = ["administrator", "analyst", "hunter", "viewer", "visitor"];
 /// The principals that transactions name. The genesis has only the first.
 const PRINCIPALS: [&str; 4] = ["cert:client", "group:sso/soc", "key:ci", "user:sso/ann"];
 
@@ -160,6 +162,10 @@ impl Scenario {
         }
         if self.rng.once_in(if fixture.parent.height.get() < 4 { 10 } else { 70 }) {
             let action = self.authors.change(&mut self.rng, fixture);
+            return self.govern(fixture, action);
+        }
+        if self.rng.once_in(60) {
+            let action = self.change_reader(fixture);
             return self.govern(fixture, action);
         }
         if self.rng.once_in(7) {
@@ -262,6 +268,7 @@ impl Scenario {
         if self.rng.once_in(60) {
             event.r#type = (*self.rng.pick(&[
                 "Evidence.Attach.v1",
+                "Person.Erase.v1",
                 "Verdict.Undo.v1",
                 "Rule.Deny.v2",
                 "Other.Thing.v1",
@@ -345,11 +352,7 @@ impl Scenario {
                 let payload = [event.payload.to_vec(), vec![0x30, 1]].concat();
                 event = with_payload(event, cybermesh_proto::message::RULE_REQUEST_TYPE, payload);
             }
-            2 => {
-                let nonce = vec![0; 12];
-                event.encryption =
-                    Some(Encryption { scheme: 1, recipient: vec![1; 32], wrapped_key: vec![1; 8], nonce });
-            }
+            2 => event.encryption = Some(encryption()),
             _ => {}
         }
         event
@@ -387,6 +390,15 @@ impl Scenario {
             36..42 => parameters(&[("approvals", *self.rng.pick(&[1, 2, 2, 2]))]),
             _ => revoke_principal(PRINCIPALS[self.rng.index(PRINCIPALS.len())]),
         }
+    }
+
+    /// Sets or removes one of more readers than a tenant may have.
+    fn change_reader(&mut self, fixture: &TestChain) -> Action {
+        let tenant = if self.rng.once_in(8) { NEW_TENANT } else { "acme" };
+        let name = format!("reader-{}", self.rng.below(11));
+        let present = fixture.row::<Reader>(&keys::reader(tenant, &name)).map_or(0, |row| row.revision);
+        let count = *self.rng.pick(&[0, 1, 1, 1, 1, 2]);
+        set_reader(tenant, &name, self.revision(present), periods(self.now_ms, count))
     }
 
     /// Changes one to three rows.

@@ -209,6 +209,10 @@ fn action(action: &Action, authors: &Authors) -> Value {
             "action": "set_policy", "file": authors.file_of(&change.policy), "revision": change.revision,
             "mode": Mode::try_from(change.mode as u8).unwrap().name(),
         }),
+        Action::SetReader(change) => json!({
+            "action": "set_reader", "tenant": change.tenant, "name": change.name, "revision": change.revision,
+            "periods": change.periods.len(),
+        }),
         other => panic!("no such action in a trace: {other:?}"),
     }
 }

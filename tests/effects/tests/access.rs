@@ -23,11 +23,11 @@ const NOW: u64 = BEGIN_MS + 1000;
 const TWO: [&str; 2] = ["admin-1", "admin-2"];
 const API_KEY: Digest = Digest::new([1; 32]);
 
-/// Returns a chain whose genesis has the principal `key:ci`, a reader with one API key.
+/// Returns a chain whose genesis has the principal `key:ci`, a viewer with one API key.
 fn chain() -> TestChain {
     let first = FirstPrincipal {
         name: Text::new("key:ci").unwrap(),
-        grants: List::new(vec![grant("reader", "acme")]).unwrap(),
+        grants: List::new(vec![grant("viewer", "acme")]).unwrap(),
         api_keys: List::new(vec![API_KEY]).unwrap(),
     };
     chain_of(Genesis { principals: List::new(vec![first]).unwrap(), ..genesis(&Setup::default()) })
@@ -71,7 +71,7 @@ fn chain_begins_with_the_first_roles_and_the_principals_of_its_genesis() {
     }
     let row = principal(&chain, "key:ci").unwrap();
     assert_eq!((row.revision, row.issued_after_ms, changes(&chain)), (1, 0, 0));
-    assert_eq!((row.grants.to_vec(), row.api_keys.to_vec()), (vec![grant("reader", "acme")], vec![API_KEY]));
+    assert_eq!((row.grants.to_vec(), row.api_keys.to_vec()), (vec![grant("viewer", "acme")], vec![API_KEY]));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn grant_needs_an_existing_role_and_keeps_all_its_limits() {
         expires_ms: Some(NOW),
         ..grant("hunter", "acme")
     };
-    let grants = [grant("reader", "*"), limited];
+    let grants = [grant("viewer", "*"), limited];
     let set = |revision| set_principal("user:sso/ann", revision, &grants, &[]);
     assert_eq!(act(&mut chain, set(1)), Code::GovernanceStaleRevision);
     assert_eq!(act(&mut chain, set(0)), Code::GovernanceRoleUnknown);
@@ -157,10 +157,10 @@ fn inheritance_names_existing_roles_and_never_forms_a_cycle() {
     assert_eq!(inherit(chain, &[("a", 0, &["b"])]), Code::GovernanceRoleUnknown);
     assert_eq!(inherit(chain, &[("a", 0, &["a"])]), Code::GovernanceRoleCycle);
     assert_eq!(inherit(chain, &[("a", 0, &["b"]), ("b", 0, &["a"])]), Code::GovernanceRoleCycle);
-    let diamond = [("a", 0, &["b", "c"][..]), ("b", 0, &["reader"]), ("c", 0, &["reader"])];
+    let diamond = [("a", 0, &["b", "c"][..]), ("b", 0, &["viewer"]), ("c", 0, &["viewer"])];
     assert_eq!(inherit(chain, &diamond), Code::GovernanceApplied);
-    assert_eq!(inherit(chain, &[("reader", 1, &["a"])]), Code::GovernanceRoleCycle);
-    assert_eq!(inherit(chain, &[("a", 1, &[]), ("reader", 1, &["a"])]), Code::GovernanceApplied);
+    assert_eq!(inherit(chain, &[("viewer", 1, &["a"])]), Code::GovernanceRoleCycle);
+    assert_eq!(inherit(chain, &[("a", 1, &[]), ("viewer", 1, &["a"])]), Code::GovernanceApplied);
     assert_eq!(changes(chain), 2);
 }
 
@@ -168,14 +168,14 @@ fn inheritance_names_existing_roles_and_never_forms_a_cycle() {
 fn longest_inheritance_resolves_and_no_further_role_fits() {
     let mut chain = chain();
     let mut names: Vec<_> = (FIRST_ROLES.len()..ROLES_MAX).map(|number| format!("r{number:03}")).collect();
-    names.push("reader".into());
+    names.push("viewer".into());
     let roles = names.windows(2).map(|pair| role_change(&pair[0], 0, &[], &[&pair[1]]));
     assert_eq!(act(&mut chain, set_rights(roles.collect(), vec![])), Code::GovernanceApplied);
     let rows = names.iter().map(|name| (name.clone(), role(&chain, name).unwrap())).collect();
-    assert_eq!(effective_permissions(&rows)[&names[0]], role(&chain, "reader").unwrap().permissions);
+    assert_eq!(effective_permissions(&rows)[&names[0]], role(&chain, "viewer").unwrap().permissions);
     assert_eq!(act(&mut chain, set_role("hunter", 0, &[])), Code::GovernanceRoleLimit);
-    assert_eq!(inherit(&mut chain, &[("reader", 1, &[&names[0]])]), Code::GovernanceRoleCycle);
-    assert_eq!(act(&mut chain, set_role("reader", 1, &[])), Code::GovernanceApplied);
+    assert_eq!(inherit(&mut chain, &[("viewer", 1, &[&names[0]])]), Code::GovernanceRoleCycle);
+    assert_eq!(act(&mut chain, set_role("viewer", 1, &[])), Code::GovernanceApplied);
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod policies;
 mod policy_changes;
 mod proposals;
 mod quotas;
+mod readers;
 mod redrive;
 mod registry;
 mod repetitions;

@@ -294,7 +294,7 @@ fn automatic_rule_keeps_its_own_score_until_it_ends() {
 #[test]
 fn rule_for_a_tenant_is_refused_until_its_first_key_or_grant() {
     let by_key = register(&Account::producer("det", "d"));
-    let by_grant = set_principal("cert:ann", 0, &[grant("reader", "d")], &[]);
+    let by_grant = set_principal("cert:ann", 0, &[grant("viewer", "d")], &[]);
     for action in [by_key, by_grant] {
         let mut tenants = Tenants::new();
         assert_eq!(tenants.request("a-operator", "Deny", "d", &user("eve")), Code::RuleScope);

@@ -207,13 +207,13 @@ fn continued_chain_keeps_registrations_revocations_and_the_rest_of_an_overlap() 
 fn continued_chain_keeps_roles_principals_and_revocations() {
     let old = chain();
     let changes = [
-        set_role("reader", 1, &[]),
-        set_principal("cert:ann", 0, &[grant("reader", "acme")], &[]),
+        set_role("viewer", 1, &[]),
+        set_principal("cert:ann", 0, &[grant("viewer", "acme")], &[]),
         revoke_principal("cert:ann"),
     ];
     let items = changes.map(|action| govern(&old, action)).into();
     let chain = continued_after(old, items);
-    let reader: RoleRow = chain.row(&keys::by_name(Space::Roles, "reader")).unwrap();
+    let reader: RoleRow = chain.row(&keys::by_name(Space::Roles, "viewer")).unwrap();
     assert_eq!(reader, RoleRow { revision: 2, ..RoleRow::default() });
     let ann: PrincipalRow = chain.row(&keys::by_name(Space::Principals, "cert:ann")).unwrap();
     assert_eq!((ann.revision, ann.grants.len(), ann.issued_after_ms), (2, 1, NOW));

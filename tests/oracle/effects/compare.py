@@ -72,7 +72,7 @@ class Comparison:
         self.outcomes[found] += 1
 
     def _govern(self, where: str, action, found: str, now: int) -> None:
-        """Decides the outcome of a change of rights, the fleet or a policy. Other actions have the trace's outcome."""
+        """Decides the outcome of a change of rights, the fleet, a policy or a reader. Other actions have the trace's outcome."""
         if action.get("action") in trace.RIGHTS_ACTIONS and found not in UNCHECKED:
             _agree(where, trace.change_rights(self.state.rights, action, now) or GOVERNED, found)
             self.outcomes[found] += 1
@@ -81,6 +81,9 @@ class Comparison:
             self.outcomes[found] += 1
         elif action.get("action") == "set_policy" and found not in UNCHECKED:
             _agree(where, trace.change_policy(self.state, action) or GOVERNED, found)
+            self.outcomes[found] += 1
+        elif action.get("action") == "set_reader" and found not in UNCHECKED:
+            _agree(where, trace.change_reader(self.state, action) or GOVERNED, found)
             self.outcomes[found] += 1
         elif found == GOVERNED:
             trace.govern(self.state, action)

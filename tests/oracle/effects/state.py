@@ -15,6 +15,7 @@ from .keys import RESERVED, Key
 from .parameters import UNIT_OF_WEIGHT, BP_SCALE
 from .policies import ENABLED, Policies, Policy
 from .protection import Protection
+from .readers import Readers
 from .requests import request
 from .rights import Rights
 from .rules import Rules
@@ -75,6 +76,7 @@ class State:
         self.rules = Rules(self.keys, self.reached)
         self.rights = Rights(principals)
         self.fleet = Fleet(self)
+        self.readers = Readers()
         # The scores by (scope, kind, value).
         self.subjects = {}
         self.conduct = {}
@@ -166,7 +168,7 @@ class State:
         refused = "event.dated_ahead" if is_ahead else self._effect(event, key, name, facts, now)
         word = event.type.split(".")[0]
         if word not in RESERVED:
-            repeats_signatures = refused is not None or word == "Evidence"
+            repeats_signatures = refused is not None or is_evidence(event.type)
             quotas.charge(self, event, facts, event.signed_size if repeats_signatures else event.size, now)
         if refused is not None:
             return refused
@@ -186,7 +188,7 @@ class State:
         for policy, _, rule in counting.having(matches, "deny"):
             self.denials.append(policy.describe(rule) + (f": {rule.message}" if rule.message else ""))
             return "policy.denied"
-        if word != "Evidence":
+        if not is_evidence(event.type):
             counting.count(self, event, name, facts, matches, now)
             if not counting.having(matches, "ignore"):
                 self._apply_finding(event, key, name, now)
@@ -216,6 +218,11 @@ class State:
     def conduct_of(self, kid: bytes) -> int:
         """A producer's conduct."""
         return self.conduct.get(kid, BP_SCALE)
+
+
+def is_evidence(event_type: str) -> bool:
+    """Returns whether events of this type are only recorded."""
+    return event_type.startswith("Evidence.") or event_type == "Person.Erase.v1"
 
 
 def key_hash(key) -> bytes:

@@ -166,6 +166,12 @@ def change_policy(state, plain):
     return state.set_policy(Policy(take(plain, "file", str), mode), take(plain, "revision", int))
 
 
+def change_reader(state, plain):
+    """Applies `set_reader`, and returns its refusal, or None."""
+    kinds = {"tenant": str, "name": str, "revision": int, "periods": int}
+    return state.readers.set(*(take(plain, name, kind) for name, kind in kinds.items()), state.tenants())
+
+
 def _role(plain) -> Role:
     inherits = tuple(take_list(plain, "inherits", str))
     return Role(take(plain, "revision", int), take(plain, "permissions", int), inherits)

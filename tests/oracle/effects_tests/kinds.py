@@ -20,6 +20,7 @@ def a_reserved_type_is_rejected_before_its_subject_is_looked_at():
 def evidence_is_recorded_without_other_effect():
     fixture = Fixture()
     assert_equal(fixture.submit("a1", type="Evidence.Collected.v1"), "event.applied")
+    assert_equal(fixture.submit("a1", type="Person.Erase.v1"), "event.applied")
     assert_equal(fixture.state.subjects, {})
     assert_equal(fixture.submit("a1", ("ip", "nonsense"), type="Evidence.Collected.v1"), "event.subject")
 

@@ -14,9 +14,9 @@ def grants(*roles) -> tuple:
 
 
 def the_genesis_has_the_revision_1():
-    rights = Rights([("key:ci", grants("reader"), API_KEYS)])
-    assert_equal(rights.principal("key:ci"), Principal(1, grants("reader"), API_KEYS, 0))
-    assert_equal((rights.role("reader"), rights.revision), (Role(1, 7), 0))
+    rights = Rights([("key:ci", grants("viewer"), API_KEYS)])
+    assert_equal(rights.principal("key:ci"), Principal(1, grants("viewer"), API_KEYS, 0))
+    assert_equal((rights.role("viewer"), rights.revision), (Role(1, 7), 0))
 
 
 def a_role_is_replaced_only_at_its_revision():
@@ -35,7 +35,7 @@ def the_administrator_is_fixed_at_any_revision():
 
 
 def the_revision_is_checked_before_the_roles():
-    rights, wanted = Rights(), grants("reader", "hunter")
+    rights, wanted = Rights(), grants("viewer", "hunter")
     assert_equal(rights.set_rights({}, {"cert:a": Principal(1, wanted, ())}), STALE)
     assert_equal(rights.set_rights({}, {"cert:a": Principal(0, wanted, ())}), "governance.role_unknown")
     assert_equal((rights.principals, rights.revision), ({}, 0))
@@ -45,9 +45,9 @@ def the_revision_is_checked_before_the_roles():
 
 
 def a_revocation_keeps_the_grants_and_outlasts_later_changes():
-    rights = Rights([("key:ci", grants("reader"), API_KEYS)])
+    rights = Rights([("key:ci", grants("viewer"), API_KEYS)])
     rights.revoke_principal("key:ci", T0)
-    assert_equal(rights.principal("key:ci"), Principal(2, grants("reader"), API_KEYS, T0, suspended=True))
+    assert_equal(rights.principal("key:ci"), Principal(2, grants("viewer"), API_KEYS, T0, suspended=True))
     assert_equal(rights.set_rights({}, {"key:ci": Principal(1, (), API_KEYS)}), STALE)
     assert_equal(rights.set_rights({}, {"key:ci": Principal(2, (), API_KEYS)}), None)
     assert_equal((rights.principal("key:ci"), rights.revision), (Principal(3, (), API_KEYS, T0), 2))
@@ -63,7 +63,7 @@ def a_revocation_creates_the_row_and_always_counts():
 def inheritance_has_no_cycle_and_the_roles_have_a_limit():
     rights = Rights()
     assert_equal(rights.set_rights({"a": Role(0, 0, ("b",))}, {}), "governance.role_unknown")
-    assert_equal(rights.set_rights({"a": Role(0, 0, ("b",)), "b": Role(0, 0, ("reader",))}, {}), None)
-    assert_equal(rights.set_rights({"reader": Role(1, 0, ("a",))}, {}), "governance.role_cycle")
+    assert_equal(rights.set_rights({"a": Role(0, 0, ("b",)), "b": Role(0, 0, ("viewer",))}, {}), None)
+    assert_equal(rights.set_rights({"viewer": Role(1, 0, ("a",))}, {}), "governance.role_cycle")
     assert_equal(rights.set_rights({f"r{number}": Role() for number in range(247)}, {}), "governance.role_limit")
     assert_equal(rights.set_rights({f"r{number}": Role() for number in range(246)}, {}), None)

@@ -15,7 +15,7 @@ from .fixture import CHAIN, HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
 
 OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
-GRANT = {"role": "reader", "tenant": "acme", "clearance": 2, "layer": 0, "device": None, "expires_ms": T0}
+GRANT = {"role": "viewer", "tenant": "acme", "clearance": 2, "layer": 0, "device": None, "expires_ms": T0}
 ATTRIBUTES = dict(title="", labels={}, device_id="", schema_version=1, layer=0, clearance=0, tlp=0)
 ATTRIBUTES |= dict(size=99, signed_size=199)
 
@@ -88,7 +88,7 @@ def items() -> list:
     verdict = {"type": "Verdict.Refute.v1", "resource": urn(1)}
     own = {"kid": kid("b2").hex()}
     amended = {"types": ["*"], "demand": "ed25519", "standing_bp": 2_500, "denies_alone": False, "all_tenants": True}
-    role = {"name": "hunter", "revision": 0, "permissions": 3, "inherits": ["reader"]}
+    role = {"name": "hunter", "revision": 0, "permissions": 3, "inherits": ["viewer"]}
     principal = {"name": "key:ci", "revision": 0, "grants": [GRANT], "api_keys": ["ab" * 32], "suspended": True}
     unregistered = item(7, "a1", "authn.deny.revoked", producer=OTHER_KID.hex())
     first = [item(1, "a1"), item(2, "a2"), item(3, "b1"), asked(4), item(5, "a1"), unregistered]

@@ -6,15 +6,17 @@ implementations. The only trust anchor is a genesis hash. Every refusal has a st
 The names in `__all__` are the public, typed interface. The modules below them are only partly typed:
 
 - `cbor`, `protobuf` and `schema` implement the encodings, and `wire_types` lists the messages.
-- `hashes`, `ed25519`, `mldsa`, `keys` and `key_file` implement the cryptography.
+- `hashes`, `ed25519`, `mldsa`, `keys`, `key_file` and `encryption` implement the cryptography.
 - `bundle`, `event`, `certificates`, `genesis`, `access`, `agents`, `receipt` and `records` verify messages.
-- `kafka`, `rules`, `streams` and `tokens` connect to a cluster.
+- `kafka`, `nodes`, `readers`, `rules`, `streams` and `tokens` connect to a cluster.
 """
 
+from .encryption import ReaderKeys
 from .epochs import EpochMemory
 from .kafka import SignedProducer, follow
 from .key_file import open_key_file, read_passphrase, read_public_file
 from .keyring import KeySet
+from .readers import Reader
 from .receipt import VerifiedReceipt, verify_receipt
 from .records import GAP, NEXT, REFUSED, Leaf, RecordResult
 from .refusal import Refusal
@@ -28,6 +30,8 @@ __all__ = [
     "EpochMemory",
     "KeySet",
     "Leaf",
+    "Reader",
+    "ReaderKeys",
     "RecordResult",
     "Refusal",
     "Seqs",

@@ -17,6 +17,7 @@ from .event_json import event_from_json
 from .hashes import from_hex
 from .key_file import open_key_file, read_passphrase, read_public_file
 from .limits import BUNDLE_BYTES_MAX, GENESIS_BYTES_MAX, RECEIPT_BYTES_MAX
+from .readers import Reader
 from .receipt import VerifiedReceipt, verify_receipt
 from .refusal import Refusal
 from .saved import check_segments
@@ -36,7 +37,7 @@ def main(arguments=None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m cybermesh", description="Verify and sign without a cluster."
+        prog="python -m cybermesh", description="Verify and sign. Only --encrypt-for needs a cluster."
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     one = commands.add_parser("verify-receipt", help="check a receipt against a genesis hash")
@@ -59,7 +60,10 @@ def _parser() -> argparse.ArgumentParser:
     one.add_argument("--passphrase-file", metavar="F", help="file with the passphrase of an encrypted key")
     one.add_argument("--event", required=True, metavar="JSON", help="file with the event as JSON")
     one.add_argument("--out", required=True, metavar="FILE", help="output file for the signed event")
-    one.set_defaults(run=_sign_event)
+    one.add_argument("--encrypt-for", metavar="READER", help="encrypt the payload; needs --node and --genesis")
+    one.add_argument("--node", action="append", default=[], metavar="URL", help="a node, asked with $CYBERMESH_TOKEN")
+    one.add_argument("--genesis", type=_hash, metavar="HASH", help="the genesis hash you trust")
+    one.set_defaults(run=_sign_event, refuse_usage=one.error)
     one = commands.add_parser("verify-event", help="check a bundle or a signed event against its producer's keys")
     one.add_argument("file", metavar="FILE")
     one.add_argument("--key", required=True, metavar="PUB.json", help="public keys of the producer")
@@ -141,6 +145,11 @@ def _sign_event(options) -> int:
     keys = open_key_file(options.key, read_passphrase(options.passphrase_file))
     with open(options.event, encoding="utf-8") as file:
         event = event_from_json(file.read(), keys.key_list.kid())
+    if options.encrypt_for is not None:
+        if not (options.node and options.genesis):
+            options.refuse_usage("--encrypt-for needs --node and --genesis")
+        token = os.environ.get("CYBERMESH_TOKEN")
+        Reader(options.encrypt_for, event.tenant, options.genesis, options.node, token=token).cipher_for(event)(event)
     data = sign_bundle([event], keys)
     signed_id = Bundle.decode(data).id()
     with open(options.out, "wb") as file:

@@ -29,7 +29,7 @@ FIRST_ROLES = {
     "bridge": CHAIN + BRIDGE,
     "operator": CHAIN + EVENTS + RULES + SUBMIT + NODE,
     "producer": CHAIN + SUBMIT,
-    "reader": CHAIN + EVENTS + RULES,
+    "viewer": CHAIN + EVENTS + RULES,
 }
 
 SHORT_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")

@@ -5,6 +5,7 @@ An invalid event is refused as `event.field`, and the note names the first inval
 
 import re
 
+from .access import is_short_name
 from .limits import CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, LABELS_BYTES_MAX, LABELS_MAX, NUMBER_MAX, SIGNATURES_MAX
 from .messages import name_is_valid, text_is_clean, value_is_valid
 from .refusal import Refusal, ensure
@@ -16,7 +17,7 @@ TIME_MS_MAX = 2**53 - 1
 CONFIDENCE_MAX = 10_000
 MEDIA_TYPE_MAX = 128
 TRACEPARENT_BYTES = 55
-WRAPPED_KEY_MAX = 2048
+ENCAPSULATION_BYTES = 1120
 TLP = range(6)
 # The two types of the events of agents.
 ENROL, ENFORCED = "Agent.Enrol.v1", "Agent.Enforced.v1"
@@ -26,6 +27,7 @@ EVENT_TYPE = re.compile(r"[A-Z][A-Za-z0-9]*\.[A-Z][A-Za-z0-9]*\.v[1-9][0-9]{0,4}
 ENTITY_PATTERN = re.compile(r"[A-Z][A-Za-z0-9]*\.\*\Z")
 KIND = re.compile(r"[a-z0-9_]{1,32}\Z")
 LABEL_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}\Z")
+PSEUDONYM = re.compile(r"p-[0-9a-f]{24}\Z")
 
 
 def is_event_type(text: str) -> bool:
@@ -101,8 +103,9 @@ def _trace_rules(trace):
 def _encryption_rules(encryption):
     yield "encryption.scheme", encryption.scheme == 1
     yield "encryption.recipient", len(encryption.recipient) == 32
-    yield "encryption.wrapped_key", 1 <= len(encryption.wrapped_key) <= WRAPPED_KEY_MAX
-    yield "encryption.nonce", len(encryption.nonce) == 12
+    yield "encryption.encapsulation", len(encryption.encapsulation) == ENCAPSULATION_BYTES
+    yield "encryption.reader", is_short_name(encryption.reader)
+    yield "encryption.person", encryption.person == "" or PSEUDONYM.match(encryption.person) is not None
 
 
 def _hop_rules(hop):

@@ -22,6 +22,7 @@ from .keyring import KeySet
 from .limits import BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX, EVENT_BYTES_MAX, NUMBER_MAX, SIGNED_EVENT_OVERHEAD_MAX
 from .messages import EVENT
 from .protobuf import encode
+from .readers import Reader
 from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, REPEATED, RecordResult, RecordVerifier
 from .refusal import Refusal, ensure
 from .seqs import Seqs
@@ -41,7 +42,7 @@ GATHER_BYTES_MAX = BUNDLE_BYTES_SAFE - SIGNED_EVENT_OVERHEAD_MAX
 # The severities of the critical lane.
 CRITICAL = (5, 6)
 
-_Gathered = namedtuple("_Gathered", "event size cursor future")
+_Gathered = namedtuple("_Gathered", "event size cursor future encrypt")
 
 
 def highest_of_cluster(kid: bytes, stream: int) -> int:
@@ -61,6 +62,8 @@ class SignedProducer:
 
     A stream may be missing from `seqs` because the producer is new or the file was lost. The stream then resumes
     above both the cluster's highest number (`highest`) and the highest number in the partition.
+
+    With `encrypt_for`, only ciphertexts reach the file and the broker. Without a proven key, `send` raises a `Refusal`.
     """
 
     def __init__(
@@ -71,12 +74,13 @@ class SignedProducer:
         seqs: Seqs,
         highest: Callable[[bytes, int], int] = highest_of_cluster,
         event_bytes: int = EVENT_BYTES_MAX,
+        encrypt_for: Reader | None = None,
     ):
         import confluent_kafka
 
         self.client, self.settings = confluent_kafka, settings
         self.topic, self.keys, self.seqs, self.highest = topic, keys, seqs, highest
-        self.kid, self.event_bytes = keys.key_list.kid(), event_bytes
+        self.kid, self.event_bytes, self.encrypt_for = keys.key_list.kid(), event_bytes, encrypt_for
         self.lock, self.gathered, self.timer, self.due = threading.RLock(), [], None, 0.0
         self.delivered, self.failed = deque(), deque(seqs.unsent(self.kid, topic))
         # The client is public for use in transactions. Nodes also execute events of aborted transactions.
@@ -95,9 +99,12 @@ class SignedProducer:
         stream = zlib.crc32(event["entity_value"].encode("utf-8")) % self.partitions
         # An invalid event must not use a number, and must not cause the refusal of its neighbours.
         draft = event_from_fields({**event, "producer": self.kid.hex(), "stream": stream, "seq": NUMBER_MAX}, self.kid)
+        encrypt = self.encrypt_for.cipher_for(draft) if self.encrypt_for else lambda _event: None
+        # This trial gives the size, and finds an invalid key. The final ciphertext needs the event's number.
+        encrypt(draft)
         encoded = encode(EVENT, draft)
         ensure(len(encoded) <= self.event_bytes, "event.too_large", f"an event has at most {self.event_bytes} bytes")
-        entry = _Gathered(decode_event(encoded), len(encoded), cursor, Future())
+        entry = _Gathered(decode_event(encoded), len(encoded), cursor, Future(), encrypt)
         entry.future.set_running_or_notify_cancel()
         with self.lock:
             if not self.seqs.has(self.kid, stream):
@@ -142,11 +149,11 @@ class SignedProducer:
         """Stores the gathered events as bundles with one sync, and sends them. After an error they stay gathered."""
         entries = [*self.gathered, *last]
         cursors = [entry.cursor for entry in entries if entry.cursor is not None]
-        events = sorted((entry.event for entry in entries), key=lambda event: event.stream)
+        by_stream = sorted(entries, key=lambda entry: entry.event.stream)
         with self.seqs.file:
             while self.delivered:
                 self.seqs.forget(self.delivered.popleft())
-            bundles = [self._store(list(run)) for _, run in groupby(events, _bundle_key)]
+            bundles = [self._store(list(run)) for _, run in groupby(by_stream, lambda entry: _bundle_key(entry.event))]
             if cursors:
                 self.seqs.set_cursor(self.kid, self.topic, cursors[-1])
         self.gathered, self.timer = [], None
@@ -155,11 +162,12 @@ class SignedProducer:
         for entry in entries:
             entry.future.set_result(event_id(entry.event))
 
-    def _store(self, events: list) -> tuple:
-        stream = events[0].stream
-        for seq, event in enumerate(events, self.seqs.spend(self.kid, stream, len(events))):
-            event.seq = seq
-        return self.seqs.keep(self.kid, self.topic, stream, sign_bundle(events, self.keys))
+    def _store(self, entries: list) -> tuple:
+        stream = entries[0].event.stream
+        for seq, entry in enumerate(entries, self.seqs.spend(self.kid, stream, len(entries))):
+            entry.event.seq = seq
+            entry.encrypt(entry.event)
+        return self.seqs.keep(self.kid, self.topic, stream, sign_bundle([entry.event for entry in entries], self.keys))
 
     def _resend(self) -> None:
         for _ in range(len(self.failed)):

@@ -12,6 +12,7 @@ An open file (`cybermesh dev`, `--open-keys`) has no passphrase and contains one
 - `key_file.format` means that the file is malformed or above 64 KiB, or that its key derivation is not scrypt with
   an acceptable cost. The cost is checked before the derivation runs.
 - `key_file.passphrase` means that the passphrase is missing or wrong.
+- `key.token` means that the Ed25519 key is in a PKCS#11 token, which the kit cannot use.
 """
 
 import base64
@@ -49,12 +50,17 @@ SEQUENCE, INTEGER, OCTETS, OBJECT = 0x30, 0x02, 0x04, 0x06
 
 def open_key_file(path: str, passphrase: str | None = None) -> KeySet:
     """Reads a private key file. Only an encrypted file needs a passphrase."""
+    return parse_private(read_private(path), passphrase)
+
+
+def read_private(path: str) -> str:
+    """Returns the text of a file that only its owner can access."""
     # The checks use the open descriptor, so the file cannot be swapped between check and read.
     with open(path, "rb") as file:
         facts = os.fstat(file.fileno())
         ensure(stat.S_ISREG(facts.st_mode), FORMAT, f"{path} is not a regular file")
         ensure(facts.st_mode & 0o077 == 0, "key_file.mode", f"{path} has mode {facts.st_mode & 0o777:o}")
-        return parse_private(_text(file.read(FILE_BYTES_MAX + 1)), passphrase)
+        return _text(file.read(FILE_BYTES_MAX + 1))
 
 
 def parse_private(text: str, passphrase: str | None = None) -> KeySet:
@@ -70,14 +76,14 @@ def parse_private(text: str, passphrase: str | None = None) -> KeySet:
     )
     role, kid, stored = (_value(line, label) for line, label in zip(lines[2:], ("role: ", "kid: ", "seal: ")))
     ensure(role in ROLES, FORMAT, "unknown role")
+    ensure("\nuri: pkcs11:" not in rest, "key.token", "the kit cannot use a key in a token: let the gateway sign")
     ensure(rest.count(BEGIN) <= BLOCKS_MAX, FORMAT, "more keys than any role has")
-    ensure(passphrase is not None, "key_file.passphrase", "the key file is encrypted: give its passphrase")
     keys = []
     while rest.strip():
         facts, begin, rest = rest.partition(BEGIN)
         body, end, rest = rest.partition(END)
         ensure(begin != "" and end != "", FORMAT, "incomplete key block")
-        key = _open_block(body, passphrase)
+        key = open_block(body, passphrase)
         keys.append((_check_facts(facts, key), key))
     ensure(
         checksum(role, keys).hex() == stored.lower(), FORMAT, "role, uses or keys do not match the checksum"
@@ -157,7 +163,9 @@ def _check_facts(facts: str, key: PrivateKey) -> str:
     return use
 
 
-def _open_block(body: str, passphrase: str) -> PrivateKey:
+def open_block(body: str, passphrase: str | None) -> PrivateKey:
+    """Decrypts the text between the two lines that frame a key."""
+    ensure(passphrase is not None, "key_file.passphrase", "the key file is encrypted: give its passphrase")
     try:
         encrypted = base64.b64decode("".join(body.split()), validate=True)
     except binascii.Error:

@@ -40,6 +40,8 @@ POLICY_BYTES_MAX = 64 * KIB
 
 KEY_TYPES_MAX = 64
 GROUPS_MAX = 8
+PERIODS_MAX = 36
+READER_KEY_BYTES = 1216
 # The standing is measured in basis points.
 STANDING_MAX = 10_000
 # The limit of one transaction exceeds the number of existing parameters.

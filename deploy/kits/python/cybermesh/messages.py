@@ -36,8 +36,9 @@ ENCRYPTION = Message(
     "Encryption",
     Field(1, "scheme", UINT32),
     Field(2, "recipient", BYTES),
-    Field(3, "wrapped_key", BYTES),
-    Field(4, "nonce", BYTES),
+    Field(3, "encapsulation", BYTES),
+    Field(4, "reader", STRING),
+    Field(5, "person", STRING),
 )
 
 CUSTODY_HOP = Message(
@@ -234,6 +235,16 @@ REMOVE_AGENT = Message("RemoveAgent", Field(1, "path", STRING), Field(2, "kid", 
 
 SET_POLICY = Message("SetPolicy", Field(1, "policy", BYTES), Field(2, "revision", UINT64), Field(3, "mode", ENUM))
 
+READER_PERIOD = Message("ReaderPeriod", Field(1, "from_ms", UINT64), Field(2, "until_ms", UINT64), Field(3, "key", BYTES))
+
+SET_READER = Message(
+    "SetReader",
+    Field(1, "tenant", STRING),
+    Field(2, "name", STRING),
+    Field(3, "revision", UINT64),
+    Field(4, "periods", MESSAGE, READER_PERIOD, repeated=True),
+)
+
 GOVERNANCE_TRANSACTION = Message(
     "GovernanceTransaction",
     Field(1, "chain", BYTES),
@@ -253,6 +264,7 @@ GOVERNANCE_TRANSACTION = Message(
     Field(20, "withdraw_ticket", MESSAGE, WITHDRAW_TICKET, choice="action"),
     Field(21, "remove_agent", MESSAGE, REMOVE_AGENT, choice="action"),
     Field(22, "set_policy", MESSAGE, SET_POLICY, choice="action"),
+    Field(23, "set_reader", MESSAGE, SET_READER, choice="action"),
 )
 
 SIGNED_GOVERNANCE = Message(

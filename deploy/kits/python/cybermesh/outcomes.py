@@ -47,6 +47,7 @@ OUTCOMES = {
     53: "governance.role_cycle",
     54: "governance.role_limit",
     55: "governance.policy",
+    56: "governance.reader",
     60: "redrive.applied",
     61: "redrive.proof",
     62: "redrive.repeated",

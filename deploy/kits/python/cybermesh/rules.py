@@ -8,31 +8,25 @@ given, and refuses an older state. The load also refuses a state that is older t
 """
 
 import itertools
-import json
 import logging
-import socket
 import time
 from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import closing, suppress
-from copy import copy
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from threading import Event, Timer
+from threading import Event
 from types import SimpleNamespace
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import quote
 
 from .access import ALL_TENANTS, tenant_of
-from .consensus import Decision, DecisionCertificate
+from .consensus import Decision
 from .kafka import follow_records
 from .limits import KIB, PARTITIONS_MAX
 from .messages import POLICY_RULE, SUBJECT
+from .nodes import BAD_ANSWER, PAUSE_S, TRIES, Node, from_base64, proven_decision
 from .protobuf import decode
-from .receipt import CERTIFICATE, HISTORY, PATH, HistoryProof, prove
 from .records import GAP, NEXT, REFUSED, RecordVerifier
-from .refusal import Refusal, ensure
+from .refusal import ensure
 from .schema import HASH, NUMBER, U8, U16, U32, Blob, ListOf, Maybe, Record, Row, Text, decode_canonical
 from .state import EntryProof, StateProof, SubtreeList, check_state
-from .tokens import token_headers
 from .winner import prefixes
 
 POLICY = "control.policy.v1"
@@ -41,14 +35,8 @@ HEADS_KEY = b"\x11*\0\0\x06"
 SPACES = {"rules": 11, "tenants": 28, "scopes": 31}
 # The number of old offsets to read. These offsets include a commits record, which reveals a lagging node.
 TAIL = 16
-# The size limit of an answer. A page has at most 2 MiB of rows, or 200 rows with their proofs.
-ANSWER_BYTES_MAX = 8192 * KIB
-# An answer may take 10 s. A node that lacks the height, or limits the rate, is asked 3 times, with a pause of 1 s.
-WAIT_S, TRIES, PAUSE_S = 10, 3, 1
 # A node has 60 s for all pages, so tiny slow pages cannot stall a load.
 LIST_S = 60
-# The errors that an unreachable or misbehaving node can cause.
-BAD_ANSWER = (OSError, HTTPException, Refusal, ValueError, LookupError, TypeError, OverflowError, RecursionError)
 
 log = logging.getLogger(__name__)
 
@@ -133,7 +121,7 @@ def load_rules(records: RecordVerifier, nodes: list, tls=None, token=None, scope
 
     The function returns None if too few nodes answer, or if no node proves a complete list.
     """
-    nodes = {node: SimpleNamespace(url=urlsplit(node), tls=tls, headers=token_headers(node, token)) for node in nodes}
+    nodes = {node: Node(node, tls, token) for node in nodes}
     faulty = (len(records.known.committees[-1].validators.content) - 1) // 3
     needed = min(faulty + 1, len(nodes))
     heights = dict(_answers(nodes, lambda node: _newest(records, nodes[node], 0)[0].height))
@@ -185,7 +173,7 @@ def _load(records: RecordVerifier, node, lowest: int, scope: str | None, enough:
     def get(path: str, query: dict) -> dict:
         if enough.is_set() or time.monotonic() > deadline:
             raise TimeoutError("the node sends its pages too slowly")
-        return _get(node, path, query)
+        return node.get(path, query)
 
     tenants = _names(get, decision, "tenants", ALL_TENANTS)
     if scope is None:
@@ -211,7 +199,7 @@ def _subtree(get, decision: Decision, kind: str, scope: str) -> dict:
     path, query = f"/v1/subtrees/{kind}/{quote(scope, safe='*')}", {"height": decision.height}
     answer = get(path, query)
     subtree = bytes([SPACES[kind], *scope.encode(), 0])
-    rows = SubtreeList(subtree, _decode(EntryProof, answer["entry"]), decision.state_root)
+    rows = SubtreeList(subtree, from_base64(EntryProof, answer["entry"]), decision.state_root)
     while True:
         rows.add([(b64decode(row["key"]), b64decode(row["value"])) for row in answer["rows"]])
         if (wanted := rows.wanted()) is None:
@@ -219,47 +207,10 @@ def _subtree(get, decision: Decision, kind: str, scope: str) -> dict:
         answer = get(path, query | {"from": wanted.hex()})
 
 
-def _get(node, path: str, query: dict, tries: int = TRIES) -> dict:
-    status, body = _request(node, f"{path}?{urlencode(query)}")
-    if status == 200:
-        return json.loads(body)
-    if status == 403:
-        raise OSError(f"HTTP status 403 for {path}; pass a `scope` whose rules this credential may read")
-    if status != 429 or tries == 1:
-        raise OSError(f"HTTP status {status}")
-    time.sleep(PAUSE_S)
-    return _get(node, path, query, tries - 1)
-
-
-def _request(node, target: str) -> tuple:
-    """Returns status and body. Unlike `urlopen`, the request follows no redirect and has a total deadline."""
-    if node.url.scheme == "https":
-        connection = HTTPSConnection(node.url.netloc, timeout=WAIT_S, context=node.tls)
-    elif node.url.scheme == "http":
-        connection = HTTPConnection(node.url.netloc, timeout=WAIT_S)
-    else:
-        raise ValueError("a node address must begin with http:// or https://")
-    with closing(connection):
-        connection.request("GET", node.url.path + target, headers=node.headers)
-        deadline = Timer(WAIT_S, _shut_down, [connection.sock])
-        deadline.start()
-        try:
-            with connection.getresponse() as answer:
-                return answer.status, answer.read(ANSWER_BYTES_MAX)
-        finally:
-            deadline.cancel()
-
-
-def _shut_down(stream) -> None:
-    # `SSLSocket.shutdown` would drop the TLS state while another thread reads.
-    with suppress(OSError):
-        socket.socket.shutdown(stream, socket.SHUT_RDWR)
-
-
 def _newest(records: RecordVerifier, node, lowest: int, tries: int = TRIES) -> tuple:
     """Returns a node's newest decision, which has at least the height `lowest`, with its proven partition heads."""
-    answer = _get(node, "/v1/rules", {"tenant": "*"})
-    decision, row = _decision(records, answer["proof"]), _decode(StateProof, answer["heads"])
+    answer = node.get("/v1/rules", {"tenant": "*"})
+    decision, row = proven_decision(records.known, records.chain, answer["proof"]), from_base64(StateProof, answer["heads"])
     if decision.height < lowest:
         ensure(tries > 1, "state_proof.height", f"height {decision.height} is below {lowest}")
         time.sleep(PAUSE_S)
@@ -268,25 +219,3 @@ def _newest(records: RecordVerifier, node, lowest: int, tries: int = TRIES) -> t
     ensure(row.key == HEADS_KEY, "state_proof.form", "a row that was not asked for")
     seqs = dict(enumerate(decode_canonical(HeadsRow, row.value).seqs if row.value else []))
     return decision, {(topic, number): seqs.get(number, 0) for topic, number in records.streams if topic == POLICY}
-
-
-def _decision(records: RecordVerifier, proof: dict) -> Decision:
-    decision = _decode(Decision, proof["decision"])
-    certificate = _decode(DecisionCertificate, proof["certificate"])
-    decision_proof = CERTIFICATE, certificate
-    if proof["newer"]:
-        path = PATH.from_cbor([b64decode(step) for step in proof["path"]])
-        decision_proof = HISTORY, HistoryProof(
-            decision=_decode(Decision, proof["newer"]), certificate=certificate, path=path
-        )
-    # A proof can record the end of an epoch, so each thread works on its own copy.
-    known = copy(records.known)
-    known.ends = list(known.ends)
-    top = prove(SimpleNamespace(decision=decision, decision_proof=decision_proof), records.chain, known)
-    live = top.ends_epoch() or not known.has_ended(top.epoch)
-    ensure(live, "receipt.epoch_ended", "the certificate rests on retired keys")
-    return decision
-
-
-def _decode(kind, text: str):
-    return decode_canonical(kind, b64decode(text))

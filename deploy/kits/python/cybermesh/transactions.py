@@ -36,8 +36,10 @@ from .limits import (
     NAME_BYTES_MAX,
     NUMBER_MAX,
     PARAMETERS_MAX,
+    PERIODS_MAX,
     POLICY_BYTES_MAX,
     PROOF_STEPS_MAX,
+    READER_KEY_BYTES,
     RIGHTS_CHANGES_MAX,
     SIGNATURES_MAX,
     STANDING_MAX,
@@ -226,8 +228,21 @@ def _governance_rules(transaction):
         yield "policy", 1 <= len(transaction.set_policy.policy) <= POLICY_BYTES_MAX
         yield "revision", transaction.set_policy.revision <= NUMBER_MAX
         yield "mode", transaction.set_policy.mode in POLICY_MODES
+    elif transaction.set_reader is not None:
+        yield from _reader_rules(transaction.set_reader)
     else:
         yield "action", False
+
+
+def _reader_rules(reader):
+    yield "tenant", is_tenant(reader.tenant)
+    yield "name", is_short_name(reader.name)
+    yield "revision", reader.revision <= NUMBER_MAX
+    yield "periods", len({period.key for period in reader.periods}) == len(reader.periods) <= PERIODS_MAX
+    end = 0
+    for period in reader.periods:
+        yield "periods", end <= period.from_ms < period.until_ms <= NUMBER_MAX and len(period.key) == READER_KEY_BYTES
+        end = period.until_ms
 
 
 def _rights_rules(roles, principals):
@@ -287,8 +302,8 @@ def _migrate(event, migration, origin_bytes: int) -> None:
 
 
 def _migration_rules(event, migration, origin_bytes: int):
-    is_of_agent = event.type in (ENROL, ENFORCED)
-    yield "type", not is_of_agent and not event.type.startswith(("Rule.", "Verdict.", "Evidence."))
+    yield "type", event.type not in (ENROL, ENFORCED, "Person.Erase.v1")
+    yield "type", not event.type.startswith(("Rule.", "Verdict.", "Evidence."))
     yield "encryption", event.encryption is None
     yield "custody", not event.custody
     yield "schema_version", migration.schema_version > event.schema_version

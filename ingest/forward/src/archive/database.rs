@@ -25,8 +25,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
 const INSERT_ROWS_MAX: usize = 32;
 
 /// The migrations in order. The version of a database is the number of those that it has run.
-const MIGRATIONS: [&str; 2] =
-    [include_str!("migrations/001-tables.sql"), include_str!("migrations/002-versions-and-indexes.sql")];
+const MIGRATIONS: [&str; 3] = [
+    include_str!("migrations/001-tables.sql"),
+    include_str!("migrations/002-versions-and-indexes.sql"),
+    include_str!("migrations/003-decrypted-payloads.sql"),
+];
 const VERSION: &str = "SELECT COALESCE(MAX(version), 0) FROM schema_versions";
 const PROBE: &str =
     "SELECT 1 FROM blocks, transactions, evidence, state_snapshots, state_kv, validators WHERE 1 = 0";

@@ -20,10 +20,13 @@ use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::{DELETED, key_hash};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Digest, ValidatorIndex};
+use cybermesh_service::Failure;
 use prost::Message as _;
+use serde_json::{Value, json};
 
 use super::head::Meta;
 use super::tables::{BlockRow, EvidenceRow, SnapshotRow, StateRow, TransactionRow, ValidatorRow};
+use crate::decrypt::{Decryptor, Payload};
 
 /// The start of the year 10000 in seconds since 1970, where SQL's timestamps end.
 const TIME_END_S: u64 = 253_402_300_800;
@@ -124,6 +127,31 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
         None => (item.to_vec(), None),
     };
     row
+}
+
+/// Adds clear payloads and names to the rows of events, whose signed bytes stay. Fails if the store does not answer.
+pub(crate) fn decrypt(rows: &mut [TransactionRow], decryptor: &Decryptor) -> Result<(), Failure> {
+    let mut names = decryptor.names();
+    for row in rows.iter_mut().filter(|row| decryptor.is_active() && row.title.is_some()) {
+        let Ok(event) = pb::Event::decode(row.payload.as_slice()) else { continue };
+        (row.decryption, row.plaintext) = match decryptor.payload(&event, &mut names)? {
+            Payload::Unchanged => (None, None),
+            Payload::Clear(clear) => (Some("decrypted".to_owned()), Some(clear)),
+            Payload::Erased => (Some(Code::PayloadErased.name().to_owned()), None),
+            Payload::Unreadable(refusal) => (Some(refusal.code.name().to_owned()), None),
+        };
+        if let Some(encryption) = event.encryption.as_ref().filter(|encryption| !encryption.person.is_empty())
+        {
+            let person = names.person(&event.tenant, &encryption.person)?;
+            row.person = person.map(|person| person.name.clone().into_bytes());
+        }
+        let labels: Value = event.labels.iter().map(|label| (&label.name, label.value.as_str())).collect();
+        let mut texts = json!([event.title, labels]);
+        names.restore(&event.tenant, &mut texts)?;
+        row.title = texts[0].as_str().map(Vec::from);
+        row.labels = Some(texts[1].to_string().into_bytes());
+    }
+    Ok(())
 }
 
 /// Splits an event, a governance transaction or a redrive into its content and the rest of its wrapper: the

@@ -11,4 +11,4 @@ pub(crate) mod head;
 pub(crate) mod mapping;
 mod tables;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -98,6 +98,9 @@ table!(TransactionRow, "transactions", "WHERE (SELECT 1 FROM transactions t WHER
     outcome: String,
     title: Option<Vec<u8>>,
     labels: Option<Vec<u8>>,
+    plaintext: Option<Vec<u8>>,
+    decryption: Option<String>,
+    person: Option<Vec<u8>>,
 });
 
 table!(EvidenceRow, "evidence", "WHERE (SELECT 1 FROM evidence t WHERE t.evidence_id = v.evidence_id) IS NULL", {

@@ -30,9 +30,9 @@ use super::mapping::{HeightRows, height_rows, snapshot_row};
 use super::tables::{SnapshotRow, TransactionRow, insert_statement};
 use crate::sink::{Position, SinkError};
 
-const NOW_MS: u64 = BEGIN_MS + 1000;
+pub(crate) const NOW_MS: u64 = BEGIN_MS + 1000;
 
-fn producer() -> Account {
+pub(crate) fn producer() -> Account {
     Account::producer("det-1", "acme")
 }
 
@@ -40,11 +40,11 @@ fn operator() -> Account {
     Account::operator("op", "acme")
 }
 
-fn new_chain() -> TestChain {
+pub(crate) fn new_chain() -> TestChain {
     TestChain::new(&Setup { accounts: vec![producer(), operator()], ..Setup::default() })
 }
 
-fn decide(chain: &mut TestChain, items: Vec<Item>) -> ProvenHeight {
+pub(crate) fn decide(chain: &mut TestChain, items: Vec<Item>) -> ProvenHeight {
     decide_at(chain, NOW_MS, items)
 }
 

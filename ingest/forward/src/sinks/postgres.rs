@@ -12,7 +12,8 @@ use tokio_postgres::config::SslMode;
 
 use crate::archive::database::Database;
 use crate::archive::head::Head;
-use crate::archive::mapping::{height_rows, snapshot_row, validator_rows};
+use crate::archive::mapping::{decrypt, height_rows, snapshot_row, validator_rows};
+use crate::decrypt::Decryptor;
 use crate::sink::{Batch, Position, Record, Sink, SinkError};
 
 /// The longest wait for a TCP connection, unless the URL has `connect_timeout`.
@@ -25,12 +26,13 @@ pub struct PostgresSink {
     config: Config,
     access: Access,
     database: Option<Database>,
+    pub(crate) decryptor: Decryptor,
 }
 
 impl PostgresSink {
     /// Validates the URL without connecting.
     pub fn new(url: &str, access: Access) -> Result<Self, String> {
-        Ok(Self { config: parse(url, &access)?, access, database: None })
+        Ok(Self { config: parse(url, &access)?, access, database: None, decryptor: Decryptor::default() })
     }
 
     /// Takes the connection out of the sink, so that a failed or cancelled call closes it.
@@ -54,7 +56,7 @@ impl PostgresSink {
     }
 }
 
-async fn archive(database: &mut Database, batch: Batch<'_>) -> Result<(), SinkError> {
+async fn archive(database: &mut Database, batch: Batch<'_>, decryptor: &Decryptor) -> Result<(), SinkError> {
     let mut head = database.head().await?;
     head.check_position(batch.after)?;
     for (index, proven) in batch.heights.iter().enumerate() {
@@ -64,7 +66,9 @@ async fn archive(database: &mut Database, batch: Batch<'_>) -> Result<(), SinkEr
             let height = decision.height;
             return Err(SinkError::Unavailable(format!("height {height} arrived without its items")));
         };
-        let rows = height_rows(proven, contents);
+        let mut rows = height_rows(proven, contents);
+        decrypt(&mut rows.transactions, decryptor)
+            .map_err(|failure| SinkError::Unavailable(failure.to_string()))?;
         let has_rules = head.has_rules_before(decision, contents);
 
         let mut writer = database.begin(index + 1 == batch.heights.len()).await?;
@@ -91,7 +95,7 @@ impl Sink for PostgresSink {
             return Ok(());
         }
         let mut database = self.connection().await?;
-        let result = archive(&mut database, batch).await;
+        let result = archive(&mut database, batch, &self.decryptor).await;
         if matches!(result, Ok(()) | Err(SinkError::Moved)) {
             self.database = Some(database);
         }

@@ -199,7 +199,7 @@ impl<S: Source, K: Sink> Task<S, K> {
     async fn deliver(&mut self) -> Result<(), SinkError> {
         let (heights, timing) = (self.reader.batch(), self.options.timing);
         let mut rendered = match &self.options.route {
-            Some(route) => render(route, heights, &self.refused.ids),
+            Some(route) => render(route, heights, &self.refused.ids)?,
             None => Rendered::default(),
         };
         self.refused.store_unfit(std::mem::take(&mut rendered.unfit), &self.options);
@@ -208,6 +208,9 @@ impl<S: Source, K: Sink> Task<S, K> {
         let spans = sampler.as_mut().map(|sampler| begin_spans(self.name(), sampler, heights, routed));
         let batch = Batch { after: self.position, heights, records: &rendered.records };
         let mut result = timing.limit(self.sink.deliver(batch)).await;
+        if let Some(route) = &self.options.route {
+            result = result.map_err(|error| route.public_error(error));
+        }
         let failing_for = self.failing_since.unwrap_or(self.started_at).elapsed();
         let mut refused = match &result {
             Err(SinkError::Refused(reasons)) => reasons.clone(),
@@ -230,7 +233,7 @@ impl<S: Source, K: Sink> Task<S, K> {
         let refusals: Vec<_> =
             refused.iter().filter_map(|(index, reason)| rendered.refusal(*index, reason)).collect();
         if !refusals.is_empty() {
-            let dead_letters = self.refused.leave_out(refusals);
+            let dead_letters = self.refused.leave_out(refusals, &self.options);
             self.refused.unsaved.extend(dead_letters);
             self.refused.store_unsaved(&self.options)?;
             result = Err(SinkError::Refused(refused));
@@ -304,10 +307,11 @@ struct RefusedRecords {
 
 impl RefusedRecords {
     /// Leaves the records out of further attempts, and returns their dead letters.
-    fn leave_out(&mut self, refusals: Vec<Refusal<'_>>) -> Vec<DeadLetter> {
+    fn leave_out(&mut self, refusals: Vec<Refusal<'_>>, options: &TaskOptions) -> Vec<DeadLetter> {
         let mut dead_letters = Vec::new();
         for (origin, to, reason) in refusals {
             self.ids.insert(origin.id());
+            let to = options.route.as_ref().map(|route| route.public_destination(to)).unwrap_or_default();
             dead_letters.push(origin.dead_letter(to, reason));
         }
         dead_letters
@@ -339,7 +343,7 @@ impl RefusedRecords {
         if unfit.is_empty() {
             return;
         }
-        let dead_letters = self.leave_out(unfit);
+        let dead_letters = self.leave_out(unfit, options);
         let Appended { stored, added } = self.file.append(&dead_letters, UNFIT_BYTES_MAX).unwrap_or_default();
         options.metrics.dead_letters.inc_by(added + (dead_letters.len() - stored) as u64);
         for (index, dead_letter) in dead_letters.iter().enumerate() {

@@ -158,7 +158,12 @@ struct Scenario<'a> {
 
 fn route() -> Route {
     let selection = Selection { has_default_destination: true, ..Selection::default() };
-    Route { selection, proof: false, format: Format::Template(Envelope::named("plain").unwrap()) }
+    Route {
+        selection,
+        proof: false,
+        decryptor: crate::Decryptor::default(),
+        format: Format::Template(Envelope::named("plain").unwrap()),
+    }
 }
 
 impl<'a> Scenario<'a> {
@@ -341,7 +346,7 @@ fn half_full_file_takes_refusals_but_unfit_records_are_only_counted() {
     let mut refused =
         RefusedRecords { file: DeadLetterFile::new(files), ids: BTreeSet::new(), unsaved: Vec::new() };
     refused.store_unfit(refusal(0), &options);
-    refused.unsaved = refused.leave_out(refusal(1));
+    refused.unsaved = refused.leave_out(refusal(1), &options);
     refused.store_unsaved(&options).unwrap();
     assert_eq!((options.metrics.dead_letters.get(), refused.ids.len()), (2, 2));
     let lines = refused.file.read().unwrap();

@@ -92,8 +92,9 @@ impl Trial {
         while let Some(suspect) = &mut self.suspect {
             let heights = reader.look_ahead(suspect.next_height).await;
             let Some(last) = heights.last() else { return };
+            let Ok(rendered) = render(route, &heights, &BTreeSet::new()) else { return };
             suspect.next_height = last.decision.height.next();
-            if self.add_candidates(route, &render(route, &heights, &BTreeSet::new()), &[]) > 0 {
+            if self.add_candidates(route, &rendered, &[]) > 0 {
                 return;
             }
         }

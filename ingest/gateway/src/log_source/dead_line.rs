@@ -32,7 +32,7 @@ pub struct DeadLine {
     pub reason: String,
     /// The time of reading, in ms since 1970.
     pub time_ms: u64,
-    /// The start of the line. Invalid UTF-8 is replaced.
+    /// The start of the line, or nothing if the source encrypts. Invalid UTF-8 is replaced.
     pub line: String,
 }
 

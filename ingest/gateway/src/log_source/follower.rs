@@ -117,13 +117,16 @@ impl Follower {
         now_ms: u64,
     ) -> io::Result<Option<(Lines, Vec<MappedRecord>)>> {
         let open = self.cursor.open_until();
-        let (file, lines) = self.log.read(open)?;
+        let (file, mut lines) = self.log.read(open)?;
         let Some(first) = lines.first() else { return Ok(None) };
         if open.is_none_or(|open| open.0 != first.position.0) {
             self.cursor.abandon();
             self.read_at_ms = now_ms;
         }
         let mapped = first_batch(lines.iter().map(|line| map(line, mapping, self.read_at_ms)));
+        if mapping.reader().is_some() {
+            lines.iter_mut().for_each(|line| line.text.clear());
+        }
         Ok(Some((Lines { file, lines }, mapped)))
     }
 

@@ -35,6 +35,7 @@ use self::follower::Follower;
 pub(crate) use self::follower::Input;
 pub(crate) use self::lines::Line;
 use self::lines::{Backlog, Log};
+use crate::encryption::Encryptor;
 use crate::{DirectSource, StartAt};
 
 /// The source looks for new lines every 20 ms. Polling also works on file systems without change notifications.
@@ -50,6 +51,7 @@ const WARN_AGAIN_AFTER: Duration = Duration::from_secs(60);
 pub(crate) fn start(
     source: Arc<DirectSource>,
     submitter: Submitter,
+    encryptor: Encryptor,
     (input, begin): (Input, StartAt),
     state: PathBuf,
 ) -> Result<impl Future<Output = Result<(), Failure>>, Failure> {
@@ -64,7 +66,7 @@ pub(crate) fn start(
     let run = move || {
         let result = block_on(async {
             tokio::select! {
-                result = follow(&source, submitter, follower) => result,
+                result = follow(&source, submitter, &encryptor, follower) => result,
                 () = ended.closed() => Ok(()),
             }
         });
@@ -79,6 +81,7 @@ pub(crate) fn start(
 async fn follow(
     source: &DirectSource,
     mut submitter: Submitter,
+    encryptor: &Encryptor,
     mut follower: Follower,
 ) -> Result<(), Failure> {
     let name = source.name.as_str();
@@ -89,7 +92,8 @@ async fn follow(
         match follower.read(&source.mapping, now_ms()) {
             Ok(Some((lines, mapped))) => {
                 backoff = Backoff::default();
-                let plan = follower.cursor.plan_with(&mut submitter, (source, source.stream), mapped);
+                let plan =
+                    follower.cursor.plan_with(&mut submitter, encryptor, (source, source.stream), mapped);
                 let plan = watching(follower.log.as_mut(), name, plan).await;
                 follower.reserve(&plan)?;
                 let outcome =
@@ -129,8 +133,8 @@ async fn watching<T>(log: &mut dyn Log, source: &str, nodes: impl Future<Output 
                 source,
                 unread_bytes = backlog.map(|backlog| backlog.bytes),
                 rotated_files,
-                note = "the log waits for the nodes; a rotation that deletes, compresses or truncates unread lines \
-                        can lose them"
+                note = "the log waits for the nodes or for a key; a rotation that deletes, compresses or truncates \
+                        unread lines can lose them"
             );
         }
     }

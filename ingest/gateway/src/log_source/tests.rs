@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::rotation::{Facts, Marks, Place, is_rotated_name};
 use super::{DeadLine, Follower, Input};
-use crate::{Mapping, Settings, StartAt};
+use crate::{BatchKeys, Mapping, Settings, StartAt};
 
 /// A line gives one event for each of its hosts. The events have no time but that of their reading.
 const SETTINGS: &str = "network = 'n'\ntenant = 't'\n[[source]]\nfile = 'log'\nnumber = 1\neach = 'record.hosts'
@@ -81,7 +81,7 @@ impl Host {
             return false;
         };
         let highest_seq = self.chain.keys().next_back().copied().unwrap_or(0);
-        let plan = gateway.cursor.plan(mapped, 64, highest_seq, |_| Ok(()));
+        let plan = gateway.cursor.plan(mapped, (64, &BatchKeys::default()), highest_seq, |_| Ok(()));
         gateway.reserve(&plan).unwrap();
         let sent = if let Kill::AfterSending(sent) = kill { sent } else { usize::MAX };
         for event in plan.events.iter().take(sent) {

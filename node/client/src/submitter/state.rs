@@ -1,5 +1,6 @@
-//! Reads the proven state of a stream: its used numbers, the rights of its key, and the policies of its tenant.
+//! Reads the proven state of a stream: its used numbers, the rights of its key, and its tenant's policies and readers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,17 +12,15 @@ use cybermesh_keys::{KeySet, SignError};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event::BareEvent;
+use cybermesh_proto::reader::Reader;
 use cybermesh_proto::{Code, Kid, Refusal};
-use cybermesh_service::time::{format_duration, now_ms};
 use tokio::time::timeout;
 
+use crate::readers::check_recent;
 use crate::{BundleSize, Client, DenyRules, KeySigner, Place, UnsignedEvent};
 
 /// One node gets 15 s to decide and prove a batch.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// A decision is at most 60 s old. An idle chain decides every 10 s, and an old state would hide used numbers and
-/// newly allowed types.
-const DECISION_AGE_MS_MAX: u64 = 60_000;
 
 /// The result of a request to one node. After an error, the submitter asks the next node.
 pub(super) type Attempt<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -40,6 +39,8 @@ pub struct StreamState {
     pub(super) event_bytes_max: usize,
     /// The policy rules that deny events of this key.
     pub deny_rules: Arc<DenyRules>,
+    /// The readers that [`KeySigner::readers`] names, as far as the tenant has them.
+    pub readers: Arc<BTreeMap<String, Reader>>,
     /// The size at which no bundle exceeds a whole quota of the tenant. A larger one could lock the producer out for
     /// many periods.
     pub(super) bundle_size: BundleSize,
@@ -111,7 +112,7 @@ pub async fn first_recent_state(signer: &KeySigner, stream: u32) -> Result<Strea
     for node in &cluster.nodes {
         let state = within_timeout(async {
             let mut client = Client::connect(&cluster.channels, node, cluster.chain).await?;
-            read_state(&mut client, signer.kid(), stream).await
+            read_state(&mut client, signer.kid(), stream, &signer.readers).await
         });
         match state.await {
             Ok(state) => return Ok(state),
@@ -121,16 +122,15 @@ pub async fn first_recent_state(signer: &KeySigner, stream: u32) -> Result<Strea
     Err(format!("no node shows a recent state of stream {stream}; {last_error}"))
 }
 
-pub(super) async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> Attempt<StreamState> {
+pub(super) async fn read_state(
+    client: &mut Client,
+    kid: Kid,
+    stream: u32,
+    reader_names: &[String],
+) -> Attempt<StreamState> {
     let (decision, key) = read_row::<KeyRow>(client, RowName::Key(kid).key(), 0).await?;
     let decided_at_ms = decision.time_us.get() / 1000;
-    let age_ms = now_ms().saturating_sub(decided_at_ms);
-    if age_ms > DECISION_AGE_MS_MAX {
-        let age = format_duration(age_ms);
-        return Err(
-            format!("the newest decision is {age} old; check the node, and this machine's clock").into()
-        );
-    }
+    check_recent(&decision).map_err(|failure| format!("{}; {}", failure.what, failure.next_step()))?;
     let unknown = || format!("the key {kid} is not registered, or was revoked");
     let key = key.ok_or_else(unknown)?;
     let terms = key.at(decision.height).ok_or_else(unknown)?.clone();
@@ -141,6 +141,11 @@ pub(super) async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> At
     let mut policies = Vec::new();
     for scope in [ALL_TENANTS, &tenant] {
         policies.extend(read_row::<Policies>(client, keys::subtree(Space::Policies, scope), height).await?.1);
+    }
+    let mut readers = BTreeMap::new();
+    for name in reader_names {
+        let (_, reader) = read_row::<Reader>(client, keys::reader(&tenant, name), height).await?;
+        readers.extend(reader.map(|reader| (name.clone(), reader)));
     }
     let policies = InForce::new(policies);
     let deny_rules = Arc::new(DenyRules::new(&policies, key.subject.as_str(), &terms));
@@ -157,6 +162,7 @@ pub(super) async fn read_state(client: &mut Client, kid: Kid, stream: u32) -> At
         terms,
         event_bytes_max,
         deny_rules,
+        readers: Arc::new(readers),
         bundle_size,
     })
 }

@@ -36,6 +36,7 @@ fn state() -> StreamState {
         terms,
         event_bytes_max: 1024,
         deny_rules: Arc::default(),
+        readers: Arc::default(),
         bundle_size: BundleSize::MAX,
     }
 }

@@ -268,9 +268,13 @@ impl MempoolTask {
     fn sign_header(&self, header: BatchHeader) -> Option<Signed<BatchHeader>> {
         let scheme = self.shared.committees.of(header.epoch)?.scheme;
         let author = header.author;
-        sign_statement(header, author, scheme, &*self.shared.signer)
-            .map_err(|error| self.shared.halt(error))
-            .ok()
+        match sign_statement(header, author, scheme, &*self.shared.signer) {
+            Ok(signed) => return Some(signed),
+            // The machine packs the items again after a pause, under a new number.
+            Err(_) if self.shared.signer.token_uri().is_some() => {}
+            Err(error) => self.shared.halt(error),
+        }
+        None
     }
 
     fn check_evidence(&self, evidence: &Evidence) -> Option<Input> {

@@ -112,7 +112,7 @@ mod tests {
 
     fn grants(principal: &str, tenant: &str) -> Grants {
         let grant =
-            Grant { tenant: Text::new(tenant).unwrap(), ..Grant::unlimited(Text::new("reader").unwrap()) };
+            Grant { tenant: Text::new(tenant).unwrap(), ..Grant::unlimited(Text::new("viewer").unwrap()) };
         Grants(vec![ActiveGrant { principal: principal.into(), grant, permissions: Permissions::of(&[]) }])
     }
 

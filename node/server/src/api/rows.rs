@@ -190,7 +190,7 @@ pub(super) fn describe(key: &[u8]) -> String {
         Space::Subjects | Space::Rules | Space::Roles | Space::Principals | Space::Tenants => {
             printable(keys::name_of(key))
         }
-        Space::Scopes | Space::Agents | Space::Peers => printable(keys::name_of(key)),
+        Space::Scopes | Space::Agents | Space::Peers | Space::Readers => printable(keys::name_of(key)),
         _ => hex::encode(keys::name_of(key)),
     };
     let scope = printable(scope_of(key).unwrap_or_default().as_bytes());

@@ -177,6 +177,11 @@ impl Audience {
                     ..Self::of_rule(scope)
                 };
             }
+            // Producers encrypt for these keys, and the clients that read events decrypt with them.
+            Space::Readers => {
+                let owner = Owner::Tenant(scope.into());
+                return Self { permissions: &[Permission::Events, Permission::Submit], owner };
+            }
             Space::Proposals => {
                 return Self { permissions: &[Permission::Rules], owner: Owner::Proposals(scope.into()) };
             }

@@ -362,7 +362,7 @@ mod tests {
             object: object.to_string(),
             tenant: "acme".into(),
             height: Height::new(1),
-            result: Ok("reader of tenant acme".into()),
+            result: Ok("viewer of tenant acme".into()),
         }
     }
 

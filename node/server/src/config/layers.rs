@@ -1,6 +1,7 @@
 //! Merges file, environment and flags into one configuration, and writes configuration files.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use cybermesh_proto::Code;
@@ -25,21 +26,37 @@ const BUFFERS_PER_LIMIT_MIN: u64 = 16;
 impl Config {
     /// Loads the configuration from a file, the environment of the process, and `flags`.
     pub fn load(file: &Path, flags: &[(String, String)]) -> Result<Self, SetupError> {
-        let size = std::fs::metadata(file).map_err(|error| SetupError::file(file, &error))?.len();
+        Ok(Self::load_with_trust(file, flags)?.0)
+    }
+
+    /// Also returns whether `keys.passphrase_command` may run: it must not come from a file that another user can write.
+    pub(crate) fn load_with_trust(
+        file: &Path,
+        flags: &[(String, String)],
+    ) -> Result<(Self, bool), SetupError> {
+        let failed = |error| SetupError::file(file, &error);
+        // Owner and text come from one descriptor, so that nobody can swap the file between them.
+        let opened = std::fs::File::open(file).map_err(failed)?;
+        let metadata = opened.metadata().map_err(failed)?;
+        let size = metadata.len();
         if size > FILE_BYTES_MAX {
             let what = format!("{} is too large", file.display());
             return Err(SetupError::new(Code::ConfigField, what, format!("the file has {size} bytes")));
         }
-        let text = std::fs::read_to_string(file).map_err(|error| SetupError::file(file, &error))?;
+        let text = std::io::read_to_string(opened).map_err(failed)?;
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             // A value that is not UTF-8 becomes a placeholder, so the variable is not silently ignored.
             Some((name.into_string().ok()?, value.into_string().unwrap_or_else(|_| "\u{fffd}".into())))
         });
-        let config = Self::layered(&text, variables, flags)?;
+        let variables = Vec::from_iter(variables);
+        let config = Self::layered(&text, variables.clone(), flags)?;
         config.check_idle_pause()?;
         config.check_size_limit()?;
         config.check_advertised()?;
-        Ok(config)
+        let is_owned = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
+        let is_trusted = (is_owned && metadata.mode() & 0o022 == 0)
+            || Self::layered("", variables, flags).is_ok_and(|own| own.keys.passphrase_command.is_some());
+        Ok((config, is_trusted))
     }
 
     fn check_advertised(&self) -> Result<(), SetupError> {
@@ -232,6 +249,18 @@ mod tests {
         for (buffer_mib, refused) in [(64, None), (65, Some(Code::ConfigField))] {
             std::fs::write(&file, format!("[storage]\nmax_gib = 1\nbuffer_mib = {buffer_mib}\n")).unwrap();
             assert_eq!(Config::load(file.path(), &[]).err().map(|error| error.refusal.code), refused);
+        }
+    }
+
+    #[test]
+    fn command_from_a_file_that_others_can_write_is_not_trusted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "[keys]\npassphrase_command = 'true'\n").unwrap();
+        let flag = [("keys.passphrase_command".to_owned(), "true".to_owned())];
+        for (mode, is_trusted) in [(0o644, true), (0o664, false), (0o646, false)] {
+            std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(mode)).unwrap();
+            assert_eq!(Config::load_with_trust(file.path(), &[]).unwrap().1, is_trusted);
+            assert!(Config::load_with_trust(file.path(), &flag).unwrap().1);
         }
     }
 }

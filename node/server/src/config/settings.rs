@@ -15,7 +15,7 @@ use cybermesh_service::logs::{Levels, LogFormat};
 use cybermesh_service::tls::{Kem, KeyExchange, PqcMode};
 use jsonwebtoken::Algorithm;
 
-use super::value::{Bounded, Form, Hex32, Host, Key, Origin, Pairs, Peers, Values, Window};
+use super::value::{Bounded, Form, Hex32, Host, Key, Origin, Pairs, Peers, ShellCommand, Values, Window};
 use crate::access::AccessSettings;
 
 macro_rules! settings {
@@ -70,6 +70,8 @@ settings! {
         file: PathBuf = "keys/validator.key";
         /// A file whose first line is the passphrase of an encrypted key file.
         passphrase_file: Option<PathBuf> = "";
+        /// A shell command that prints the passphrase instead, such as the client of a KMS. Put no secret into it.
+        passphrase_command: Option<ShellCommand> = "";
     }
     /// Links to the other validators.
     network: Network {
@@ -212,6 +214,8 @@ settings! {
         /// The free disk space below which the node refuses events, in MiB. Below a quarter of this value, the
         /// node only answers reads. The default is 5 % of the disk, but at most 10,240.
         reserve_mib: Option<Bounded<16, 16_777_216>> = "";
+        /// Whether the node refuses to start unless dm-crypt encrypts every device below `data/`.
+        require_encryption: bool = "false";
     }
     /// The timing of consensus. No value can break safety, but all nodes should use the same values.
     core: Core {

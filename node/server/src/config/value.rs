@@ -91,6 +91,10 @@ pub struct Hex32(pub [u8; 32]);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Host(pub String);
 
+/// A command for `/bin/sh`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ShellCommand(pub String);
+
 /// A set of name-value pairs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Pairs(pub BTreeMap<String, String>);
@@ -244,6 +248,16 @@ impl<T: Setting> Setting for Vec<T> {
 
     fn schema() -> Value {
         json!({ "type": "array", "items": T::schema() })
+    }
+}
+
+impl Setting for ShellCommand {
+    fn form() -> String {
+        "a shell command".into()
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        (!text.contains('\u{fffd}')).then(|| Self(text.to_owned()))
     }
 }
 

@@ -10,7 +10,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::checks::{CERTIFICATE_HELP, Check, FILE_LIMIT, FREE_SPACE, SETTINGS};
 use super::memory::{MIB, TreeLimits, available_bytes, size};
-use crate::home::Home;
+use crate::home::{Home, check_encryption};
 
 /// A node should be allowed 8,192 open files: 512 for each of the two stores, and the rest for connections.
 pub(crate) const OPEN_FILES_MIN: u64 = 8192;
@@ -29,6 +29,7 @@ pub struct HomeChecks {
     /// The certificate is read once, because a node also uses the same certificate until it restarts.
     certificate: Option<Certificate>,
     access: Check,
+    encryption: Check,
     /// The state of a running node. Without it, the limits of the genesis count.
     state: Option<StateReader>,
     first_limits: TreeLimits,
@@ -44,6 +45,7 @@ impl HomeChecks {
             disk: home.disk_probe(),
             certificate: home.certificate().ok().flatten(),
             access: check_access(home),
+            encryption: rate_encryption(home),
             state: None,
             first_limits: TreeLimits::of_genesis(home.genesis.genesis()),
             cache_bytes: (storage.cache_mib.get() * 3 / 2 + storage.buffer_mib.get() * 2) * MIB,
@@ -67,7 +69,7 @@ impl HomeChecks {
         results.extend(available_bytes().map(|available| limits.check(self.cache_bytes, available)));
         results.extend(check_open_files());
         results.extend(self.certificate.as_ref().map(check_certificate));
-        results.push(self.access.clone());
+        results.extend([self.access.clone(), self.encryption.clone()]);
         results
     }
 }
@@ -108,6 +110,17 @@ fn check_access(home: &Home) -> Check {
             )
         }
         _ => Check::passed("access", "every client needs a credential"),
+    }
+}
+
+/// A plain device causes no warning, because the volume may be encrypted beneath the machine.
+fn rate_encryption(home: &Home) -> Check {
+    match check_encryption(&home.folder) {
+        Ok(()) => Check::passed("encryption", "dm-crypt encrypts every device below the data"),
+        Err(cause) if home.config.storage.require_encryption => {
+            Check::failed("encryption", cause, "storage.require_encryption needs dm-crypt", FREE_SPACE)
+        }
+        Err(cause) => Check::passed("encryption", format!("not required; {cause}")),
     }
 }
 

@@ -22,6 +22,7 @@ mod kafka;
 mod memory;
 mod monitor;
 mod policies;
+mod readers;
 mod rules;
 mod sample;
 pub(crate) mod sampler;

@@ -11,6 +11,7 @@ pub(super) const OLDEST_WAITING: &str = "cybermesh_engine_oldest_waiting_seconds
 pub(super) const DISK_FREE: &str = "cybermesh_disk_free_bytes";
 pub(super) const EVENTS_KEPT: &str = r#"cybermesh_storage_kept_seconds{window="events"}"#;
 pub(super) const SILENT_AGENTS: &str = "cybermesh_agents_silent";
+pub(super) const ENDING_READERS: &str = "cybermesh_readers_ending";
 pub(super) const HELD_BACK: &str = "cybermesh_policy_held_back_total";
 pub(super) const QUOTA_USED: &str = "cybermesh_quota_usage_max_percent";
 

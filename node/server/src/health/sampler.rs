@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::home::HomeChecks;
 use super::monitor::Monitor;
 use super::policies::{Gauges, Rows};
-use super::{fleet, rules};
+use super::{fleet, readers, rules};
 
 /// The metrics are read once a second, which is far below the shortest duration of an alert.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,18 +40,20 @@ pub(crate) fn check_home(
     repeat(HOME_INTERVAL, stopped, move || monitor.on_home_checked(checks.run()))
 }
 
-/// Registers the metrics of agents, rules, policies and quotas, and returns the task that updates them.
+/// Registers the metrics of agents, rules, readers, policies and quotas, and returns the task that updates them.
 pub(crate) fn count_rows(
     state: &StateReader,
     registry: &Registry,
     stopped: watch::Receiver<bool>,
 ) -> prometheus::Result<impl Future<Output = Result<(), String>> + use<>> {
     let count_rules = rules::counter(state, registry)?;
+    let count_readers = readers::counter(state, registry)?;
     let (count_agents, gauges, state) =
         (fleet::counter(state, registry)?, Gauges::new(registry)?, state.clone());
     Ok(repeat(ROWS_INTERVAL, stopped, move || {
         count_agents();
         count_rules();
+        count_readers();
         // On an error the gauges keep their values. The engine handles failed stores.
         if let Ok(rows) = Rows::read(&state.current()) {
             gauges.set(&rows, now_ms());

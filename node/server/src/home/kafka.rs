@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cybermesh_api::pb;
+use cybermesh_keys::Signer as _;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::is_principal;
 use cybermesh_service::SetupError;
@@ -164,12 +165,17 @@ impl Home {
         Err(SetupError::new(Code::ConfigUnsafe, what, note))
     }
 
-    /// Returns whether `path` is or contains a key, a passphrase or the stores, or lies among the stores.
+    /// Returns whether `path` is or contains a key, a passphrase, a PIN or the stores, or lies among the stores.
     fn exposes_secrets(&self, path: &Path) -> bool {
         let config = &self.config;
         let data = Data::of(&self.folder).folder;
-        let keys =
-            [Some(&config.keys.file), config.keys.passphrase_file.as_ref(), config.api.tls_key.as_ref()];
+        let pin = self.keys.token_uri().and_then(pin_file);
+        let keys = [
+            Some(&config.keys.file),
+            config.keys.passphrase_file.as_ref(),
+            config.api.tls_key.as_ref(),
+            pin.as_ref(),
+        ];
         contains(path, &data)
             || contains(&data, path)
             || keys.into_iter().flatten().any(|key| contains(path, &self.folder.join(key)))
@@ -192,6 +198,18 @@ impl Home {
         }
         Ok(ports.into_iter().map(u32::from).collect())
     }
+}
+
+/// Returns the `pin-source` of a token's URI.
+fn pin_file(uri: &str) -> Option<PathBuf> {
+    let source = uri.split_once('?')?.1.rsplit('&').find_map(|part| part.strip_prefix("pin-source="))?;
+    let mut parts = source.split('%');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        bytes.extend(hex::decode(digits).ok()?.into_iter().chain(rest.bytes()));
+    }
+    Some(String::from_utf8_lossy(&bytes).trim_start_matches("file:").into())
 }
 
 /// Returns the device and the inode of a path, which all links to a file share.
@@ -217,4 +235,15 @@ fn check_exists(property: &str, path: &str) -> Result<(), SetupError> {
         what,
         "a relative path in kafka.client starts at the working directory",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pin_file_is_the_decoded_source_of_the_uri() {
+        assert_eq!(pin_file("pkcs11:id=%01?pin-source=file:/b%20c&module-path=/a.so"), Some("/b c".into()));
+        assert_eq!(pin_file("pkcs11:id=%01?module-path=/a.so"), None);
+    }
 }

@@ -1,13 +1,24 @@
 //! Builds the state store of a home from a snapshot file.
 
+use std::fs::File;
+
 use cybermesh_executor::chain::Chain;
 use cybermesh_proto::Code;
 use cybermesh_service::SetupError;
 
-use super::Home;
+use super::layout::Data;
+use super::{Home, encryption};
 use crate::snapshot::SnapshotFile;
 
 impl Home {
+    /// Creates a file without a name on the disk of the data. The file disappears with the process.
+    pub fn unnamed_file(&self) -> Result<File, SetupError> {
+        encryption::require(&self.folder, &self.config)?;
+        let data = Data::of(&self.folder).folder;
+        let folder = if data.exists() { &data } else { &self.folder };
+        tempfile::tempfile_in(folder).map_err(|error| SetupError::file(folder, &error))
+    }
+
     /// Loads a snapshot into a home without a state store. `progress` receives the name of the current step,
     /// and the number of rows that the step has done.
     pub fn load_snapshot(

@@ -93,6 +93,9 @@ pub(super) fn write_home(
         let file = std::path::absolute(file).map_err(|error| SetupError::file(file, &error))?;
         settings.push(("keys.passphrase_file".into(), file.display().to_string()));
     }
+    if let KeyProtection::Passphrase { command: Some(command), .. } = protection {
+        settings.push(("keys.passphrase_command".into(), command.clone()));
+    }
     if plan.node.serves_others() {
         let files = TlsSettings::in_directory(Path::new(TLS));
         let names = ["api.tls_certificate", "api.tls_key", "api.client_ca"];
@@ -116,26 +119,31 @@ pub fn new_keys(
     level: Algorithm,
     protection: &KeyProtection,
 ) -> Result<(KeySet, PathBuf), SetupError> {
-    let failed = |error| SetupError::key(file, error);
-    if let Some(folder) = file.parent() {
-        layout::make_folder(folder)?;
+    if let KeyProtection::Passphrase { text, .. } = protection {
+        let keys = KeySet::generate(role, level).map_err(|error| SetupError::key(file, error))?;
+        return write_keys(file, &keys, text).map(|public| (keys, public));
     }
-    let keys = match protection {
-        KeyProtection::Unencrypted => open_keys::make(file, role, level)?,
-        KeyProtection::Passphrase { text, .. } => {
-            let keys = KeySet::generate(role, level).map_err(failed)?;
-            write_key_file(file, &keys, text).map_err(failed)?;
-            keys
-        }
-    };
-    let public = PublicKeys::of(&keys).map_err(failed)?;
+    file.parent().map(layout::make_folder).transpose()?;
+    let keys = open_keys::make(file, role, level)?;
+    write_public(file, &keys).map(|public| (keys, public))
+}
+
+/// Writes the encrypted file and the public file of new keys, and returns the path of the public file.
+pub fn write_keys(file: &Path, keys: &KeySet, passphrase: &str) -> Result<PathBuf, SetupError> {
+    file.parent().map(layout::make_folder).transpose()?;
+    write_key_file(file, keys, passphrase).map_err(|error| SetupError::key(file, error))?;
+    write_public(file, keys)
+}
+
+fn write_public(file: &Path, keys: &KeySet) -> Result<PathBuf, SetupError> {
+    let public = PublicKeys::of(keys).map_err(|error| SetupError::key(file, error))?;
     let text = serde_json::to_string_pretty(&public).unwrap_or_default() + "\n";
     // The suffix is appended to the whole name: `det-1.key` → `det-1.key.pub`.
     let mut path = file.as_os_str().to_owned();
     path.push(".pub");
     let path = PathBuf::from(path);
     layout::write_new(&path, text.as_bytes(), Readers::All)?;
-    Ok((keys, path))
+    Ok(path)
 }
 
 /// Runs `make` in a directory that is missing or empty. A failure restores the previous state of the

@@ -14,6 +14,7 @@ use cybermesh_service::SetupError;
 
 use super::layout::{self, CONFIG, GENESIS};
 use super::open_keys;
+use super::passphrase_command::passphrase_from;
 use crate::config::Config;
 
 /// A file with a passphrase or another secret may have 4 KiB.
@@ -44,9 +45,9 @@ impl Home {
             let what = format!("{} is not the home of a node", folder.display());
             return Err(SetupError::new(Code::ConfigHome, what, "config.toml and genesis.cbor are missing"));
         }
-        let config = Config::load(&folder.join(CONFIG), flags)?;
+        let (config, is_trusted) = Config::load_with_trust(&folder.join(CONFIG), flags)?;
         let genesis = open_genesis(folder, &config)?;
-        let keys = open_node_keys(folder, &config)?;
+        let keys = open_node_keys(folder, &config, is_trusted)?;
         let home =
             Self { folder: folder.to_owned(), config, genesis: Arc::new(genesis), keys: Arc::new(keys) };
         home.check_member()?;
@@ -161,16 +162,25 @@ pub(super) fn first_line(path: &Path) -> Result<String, SetupError> {
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
-fn open_node_keys(folder: &Path, config: &Config) -> Result<KeySet, SetupError> {
+fn open_node_keys(folder: &Path, config: &Config, is_trusted: bool) -> Result<KeySet, SetupError> {
     let file = folder.join(&config.keys.file);
     let keys = open_keys(&file, || {
-        let Some(passphrase) = &config.keys.passphrase_file else {
-            let what = format!("{} is encrypted", file.display());
-            return Err(SetupError::new(
-                Code::ConfigHome,
-                what,
-                "set keys.passphrase_file to the file with the passphrase",
-            ));
+        let passphrase = match (&config.keys.passphrase_file, &config.keys.passphrase_command) {
+            (Some(passphrase), None) => passphrase,
+            (None, Some(command)) if is_trusted => return passphrase_from(&command.0),
+            (None, Some(_)) => {
+                let what = format!("another user can change {}", folder.join(CONFIG).display());
+                let note = "its keys.passphrase_command would run with your rights; run this as the file's owner, and remove other writers with `chmod go-w`";
+                return Err(SetupError::new(Code::ConfigUnsafe, what, note));
+            }
+            _ => {
+                let note = "set keys.passphrase_file to the file with the passphrase, or keys.passphrase_command, but not both";
+                return Err(SetupError::new(
+                    Code::ConfigHome,
+                    format!("{} is encrypted", file.display()),
+                    note,
+                ));
+            }
         };
         first_line(&folder.join(passphrase)).map_err(|error| {
             let note = format!(

@@ -165,7 +165,7 @@ impl ProducerPlan {
     /// findings.
     pub(super) fn operator(tenant: &str) -> Self {
         Self {
-            types: vec!["Rule.*".to_owned(), "Verdict.*".to_owned()],
+            types: ["Person.*", "Rule.*", "Verdict.*"].map(String::from).into(),
             reach: Reach { denies_alone: false, all_tenants: true },
             ..Self::detector("operator", tenant)
         }
@@ -220,5 +220,7 @@ pub enum KeyProtection {
         text: String,
         /// The file from which a starting node reads the passphrase.
         file: Option<PathBuf>,
+        /// The command from which a starting node gets the passphrase.
+        command: Option<String>,
     },
 }

@@ -22,6 +22,7 @@ use cybermesh_service::time::now_ms;
 use cybermesh_state::{InitialLoader, MemoryBudget, Owner, PayloadStore, RecordFile, StateError};
 
 use super::cluster::{invalid_genesis, new_nonce};
+use super::encryption;
 use super::layout::{self, CONFIG, Data, GENESIS};
 use super::open::check_protocol_version;
 use super::stores::{self, LostStoreMarker};
@@ -101,6 +102,7 @@ pub fn install_continued(
     progress: OnProgress<'_>,
 ) -> Result<Installed, SetupError> {
     check_protocol_version(genesis)?;
+    encryption::require(home, &Config::load(&home.join(CONFIG), &[])?)?;
     // The first pass ensures that a bad file changes nothing in the home.
     for_each_part(&mut open_continued(snapshot, genesis)?, "verifying", progress, |_| Ok(()))?;
     let mut file = open_continued(snapshot, genesis)?;

@@ -18,9 +18,9 @@ use cybermesh_state::{
     StateStore, Store, snapshot,
 };
 
-use super::Home;
 use super::layout::{self, AUDIT, Data, Readers};
 use super::replace::{LockedData, Unusable};
+use super::{Home, encryption};
 use crate::audit::{Log, Rotation};
 
 /// The instance file may have 64 bytes. The id takes 32 hex digits.
@@ -51,6 +51,7 @@ impl Home {
 
     /// Locks the home without opening a store.
     pub fn lock_data(&self) -> Result<Arc<LockedData>, SetupError> {
+        encryption::require(&self.folder, &self.config)?;
         let paths = Data::of(&self.folder);
         layout::make_folder(&paths.folder)?;
         let lock = lock(&paths)?;

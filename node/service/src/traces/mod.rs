@@ -26,7 +26,7 @@ use prometheus::Registry;
 
 use self::exporter::Exporter;
 pub use self::otlp::Span;
-pub use self::sampler::Sampler;
+pub use self::sampler::{Sampler, parse_traceparent};
 use self::settings::{Sampling, Settings};
 pub use self::span::{Stage, Trace};
 use crate::SetupError;

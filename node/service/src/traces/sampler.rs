@@ -112,7 +112,8 @@ impl Sampler {
 }
 
 /// Returns the trace id, the parent's id and the sampled flag of a valid W3C `traceparent`.
-fn parse_traceparent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
+#[must_use]
+pub fn parse_traceparent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
     let mut parts = text.split('-');
     let [version] = <[u8; 1]>::from_hex(parts.next()?).ok()?;
     let id = <[u8; 16]>::from_hex(parts.next()?).ok()?;

@@ -239,13 +239,13 @@ mod tests {
         assert_eq!(grants[..2], ["hunter of tenant acme, clearance 2", "watcher of tenant *, any clearance"]);
         assert!(
             grants[2]
-                .starts_with("reader of tenant acme, clearance 0, layer 3, device cam-7, until 2027-01-31")
+                .starts_with("viewer of tenant acme, clearance 0, layer 3, device cam-7, until 2027-01-31")
         );
     }
 
     #[test]
     fn mistakes_are_refused_and_never_widen_a_grant() {
-        let grant = |limit: &str| format!("grants: {{'cert:a': [{{role: reader, tenant: acme, {limit}}}]}}");
+        let grant = |limit: &str| format!("grants: {{'cert:a': [{{role: viewer, tenant: acme, {limit}}}]}}");
         for (file, expected) in [
             (grant("devise: cam-7"), "devise"),
             (grant("device: ''"), "invalid device"),

@@ -48,6 +48,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The name and the explanation of a reason why dead letters stay.
 type Reason = (&'static str, &'static str);
 const TRUNCATED: Reason = ("too large", "the dead letter contains only the start of the record");
+const NO_RECORD: Reason = (
+    "without record",
+    "a source with `encrypt_for` keeps only the position; take the record from the source",
+);
 const UNREADABLE: Reason = ("skipped", "the record contains no readable event and would fail again");
 const RETRIED: Reason = ("already retried", "the topic has a mark; `dlq list --status retried` names them");
 const UNSETTLED: Reason =
@@ -301,6 +305,7 @@ impl Retries {
         let is_limited = entry.code != Code::QuotaExceeded.name();
         let is_of_gateway = entry.is_of_gateway();
         match entry.source {
+            _ if entry.lacks_record() => self.leave(NO_RECORD),
             Source::Rejected(_) => self.leave(UNREADABLE),
             Source::Line { .. } => self.leave(IN_FILE),
             Source::Record { full_length: Some(_), .. } | Source::Entry { is_truncated: true, .. } => {

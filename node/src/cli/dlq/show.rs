@@ -55,6 +55,9 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
                 .field("producer", event.producer().to_string())
                 .field("current outcome", now)
         }
+        [] if entry.lacks_record() => {
+            answer.field("record", "empty, or left out because the source encrypts")
+        }
         [] if entry.is_of_gateway() => {
             let start: String =
                 String::from_utf8_lossy(entry.content()).chars().take(SHOWN_CHARS_MAX).collect();

@@ -5,6 +5,7 @@ mod check;
 mod sources;
 
 use std::cell::Cell;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -35,6 +36,9 @@ pub(super) struct Gateway {
     /// Begin the missing counter file of a socket with this number, instead of asking a node for the highest used one.
     #[arg(long, value_name = "SEQ", value_parser = clap::value_parser!(u64).range(1..))]
     first_seq: Option<u64>,
+    /// Serve /metrics at this address, without access control.
+    #[arg(long, value_name = "IP:PORT")]
+    metrics: Option<SocketAddr>,
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
@@ -79,12 +83,18 @@ fn serve(arguments: &Gateway) -> Result<Answer, Failure> {
     };
     let open_key = &|file: &Path| {
         let keys = opened.take().map_or_else(|| open_key(arguments, &cluster, file), Ok)?;
-        Ok(KeySigner { keys, cluster: cluster.clone() })
+        Ok(KeySigner { keys, cluster: cluster.clone(), readers: Vec::new() })
     };
     // The state of a source names its log, and `eve.json` is another log in another working directory.
     let here = std::env::current_dir().unwrap_or_default();
     let folder = config.and_then(Path::parent).unwrap_or(&here);
-    let start = Start { folder, key_file: &key_file, open_key, first_seq: arguments.first_seq };
+    let start = Start {
+        folder,
+        key_file: &key_file,
+        open_key,
+        first_seq: arguments.first_seq,
+        metrics: arguments.metrics,
+    };
     cybermesh_gateway::serve(&settings, connection, &start)?;
     Ok(Answer::new("stopped"))
 }

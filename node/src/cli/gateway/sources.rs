@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use cybermesh_gateway::{CONFIG_REMEDY, Settings};
+use cybermesh_gateway::{CONFIG_REMEDY, Settings, ShortOptions};
 use cybermesh_service::{Failure, files};
 use ipnet::IpNet;
 
@@ -48,6 +48,12 @@ pub(super) struct SourceArgs {
     /// Zone of the times that name none, such as Europe/Berlin or +01:00. The default is this machine's zone.
     #[arg(long, value_name = "ZONE", group = "presets")]
     time_zone: Option<String>,
+    /// Encrypt each payload for this reader. While the reader has no key, the sources wait.
+    #[arg(long, value_name = "READER", group = "presets")]
+    encrypt_for: Option<String>,
+    /// Replace the user names of sshd, Wazuh and Falco with pseudonyms, so that `person erase` can erase a person.
+    #[arg(long, group = "presets", requires = "encrypt_for")]
+    pseudonyms: bool,
 }
 
 impl SourceArgs {
@@ -68,9 +74,13 @@ impl SourceArgs {
         ];
         let sources: Vec<_> =
             options.iter().filter_map(|(preset, place)| Some((*preset, place.as_deref()?))).collect();
-        let settings =
-            Settings::from_presets(network, tenant, &self.home_network, self.time_zone.as_deref(), &sources);
-        settings.map_err(|refusal| {
+        let options = ShortOptions {
+            home_networks: &self.home_network,
+            time_zone: self.time_zone.as_deref(),
+            encrypt_for: self.encrypt_for.as_deref(),
+            pseudonyms: self.pseudonyms,
+        };
+        Settings::from_presets(network, tenant, &options, &sources).map_err(|refusal| {
             Failure::usage(refusal.note, "correct the option; see `cybermesh gateway --help`")
         })
     }

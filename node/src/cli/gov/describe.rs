@@ -11,8 +11,9 @@ use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{
     AmendKey, ChangeParameters, ChangeValidators, IssueTicket, RegisterKey, Role, SetPolicy, SetPrincipal,
-    SetRights, SetRole,
+    SetReader, SetRights, SetRole,
 };
+use cybermesh_proto::reader::Period;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_service::time::utc_from_ms;
 
@@ -56,6 +57,10 @@ pub(super) fn headline(proposal: &SignedGovernance) -> String {
             Ok((policy, mode)) => format!("set the policy {} to {}", policy.id, mode.name()),
             Err(problem) => format!("set an invalid policy, which the chain refuses: {problem}"),
         },
+        Some(Action::SetReader(SetReader { tenant, name, periods, .. })) => match periods.len() {
+            0 => format!("remove the reader {name} of {tenant}"),
+            count => format!("set {} of the reader {name} of {tenant}", plural(count, "key")),
+        },
         None => "nothing".to_owned(),
     }
 }
@@ -88,6 +93,7 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
                 .document("text", cybermesh_policy::print(&policy)),
             Err(_) => answer,
         },
+        Some(Action::SetReader(change)) => reader(answer, change),
         Some(Action::RemoveAgent(agent)) => answer.field("key", hex(&agent.kid)),
         Some(Action::RevokeKey(_) | Action::RevokePrincipal(_) | Action::WithdrawTicket(_)) | None => answer,
     };
@@ -132,6 +138,15 @@ fn ticket(answer: Answer, ticket: &IssueTicket) -> Answer {
         .field("ticket id", kid_of(&ticket.key_list))
         .field_as("enrols until", utc_from_ms(ticket.expires_at_ms), ticket.expires_at_ms)
         .field_as("peers", peers, ticket.peers)
+}
+
+/// Shows the hash of every key, so that the signers can compare it with the reader's own file.
+fn reader(answer: Answer, change: &SetReader) -> Answer {
+    let line = |period: &Period| {
+        vec![utc_from_ms(period.from_ms), utc_from_ms(period.until_ms), period.recipient().to_string()]
+    };
+    let lines = change.periods.iter().map(line).collect();
+    answer.field("replaces", replaced(change.revision)).table("periods", &["from", "until", "key"], lines)
 }
 
 fn amend(answer: Answer, key: &AmendKey) -> Answer {

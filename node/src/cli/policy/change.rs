@@ -18,6 +18,7 @@ use crate::cli::access::{parse_tenant, text};
 use crate::cli::gov::Signing;
 use crate::cli::nodes::as_of;
 use crate::cli::output::Answer;
+use crate::cli::person::PersonsArg;
 
 #[derive(Args)]
 pub(in crate::cli) struct Add {
@@ -29,6 +30,8 @@ pub(in crate::cli) struct Add {
     /// Add the policy for this tenant, or for `*`, instead of the file's tenant.
     #[arg(long, value_parser = parse_tenant)]
     tenant: Option<String>,
+    #[command(flatten)]
+    persons: PersonsArg,
     #[command(flatten)]
     signing: Signing,
 }
@@ -43,8 +46,8 @@ pub(in crate::cli) struct Switch {
 }
 
 pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
-    let Add { source: FileArgs { file: path }, shadow, tenant, signing } = arguments;
-    let mut policy = tested_policy(path)?;
+    let Add { source: FileArgs { file: path }, shadow, tenant, persons, signing } = arguments;
+    let mut policy = tested_policy(path, persons, tenant.as_deref())?;
     // The events of the tests belong to the file's tenant, so the tests run first.
     if let Some(tenant) = tenant {
         policy.id.tenant = text("--tenant", tenant)?;

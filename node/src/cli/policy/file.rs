@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use cybermesh_executor::policy::Policy;
 use cybermesh_policy::{FILE_BYTES_MAX, FileError, PolicyFile, TestResult};
+use cybermesh_service::persons::KEEP_MAX;
 use cybermesh_service::{Exit, Failure, files};
 
 use crate::cli::output::{Answer, plural};
+use crate::cli::person::PersonsArg;
 
 #[derive(Args)]
 pub(in crate::cli) struct FileArgs {
@@ -16,10 +18,20 @@ pub(in crate::cli) struct FileArgs {
 }
 
 /// Reads and checks a policy file. An error shows the line of the mistake.
-pub(super) fn load(path: &Path) -> Result<PolicyFile, Failure> {
-    let text = String::from_utf8(files::read(path, FILE_BYTES_MAX)?)
-        .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), "save the file as UTF-8"))?;
-    parse_policy(path, &text)
+fn load(path: &Path) -> Result<PolicyFile, Failure> {
+    parse_policy(path, &read(path)?)
+}
+
+fn read(path: &Path) -> Result<String, Failure> {
+    String::from_utf8(files::read(path, FILE_BYTES_MAX)?)
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), "save the file as UTF-8"))
+}
+
+/// Reads a policy, with the present pseudonyms in place of the names of persons.
+pub(super) fn translated_policy(path: &Path, persons: &PersonsArg) -> Result<Policy, Failure> {
+    let text = read(path)?;
+    let tenant = parse_policy(path, &text)?.policy.id.tenant;
+    Ok(parse_policy(path, &persons.policy(&text, tenant.as_str(), None)?)?.policy)
 }
 
 pub(in crate::cli) fn parse_policy(path: &Path, text: &str) -> Result<PolicyFile, Failure> {
@@ -39,15 +51,22 @@ pub(super) fn run_tests(path: &Path, file: &PolicyFile) -> Result<Vec<TestResult
     })
 }
 
-/// Reads a policy file, and refuses it if one of its tests fails.
-pub(in crate::cli) fn tested_policy(path: &Path) -> Result<Policy, Failure> {
-    let file = load(path)?;
+/// Reads a policy file, and refuses it if one of its tests fails. The persons that it names, of `tenant` or else of the
+/// file's tenant, become pseudonyms, and keep their secrets until they are erased.
+pub(in crate::cli) fn tested_policy(
+    path: &Path,
+    persons: &PersonsArg,
+    tenant: Option<&str>,
+) -> Result<Policy, Failure> {
+    let text = read(path)?;
+    let file = parse_policy(path, &text)?;
     if let Some(test) = run_tests(path, &file)?.iter().find(|test| !test.passed()) {
         let what = format!("a test of {} fails: {test}", path.display());
         let remedy = "correct the policy or the test; `cybermesh policy test` shows all results";
         return Err(Failure { exit: Exit::Error, ..Failure::usage(what, remedy) });
     }
-    Ok(file.policy)
+    let text = persons.policy(&text, tenant.unwrap_or(file.policy.id.tenant.as_str()), Some(KEEP_MAX))?;
+    Ok(parse_policy(path, &text)?.policy)
 }
 
 pub(super) fn validate(FileArgs { file: path }: &FileArgs) -> Result<Answer, Failure> {

@@ -15,10 +15,11 @@ use cybermesh_service::Failure;
 use cybermesh_service::time::{format_duration, parse_time, utc_from_ms};
 use serde_json::json;
 
-use super::file::{FileArgs, load};
+use super::file::{FileArgs, translated_policy};
 use super::proven::Proven;
 use crate::cli::nodes::{NodeArgs, as_of};
 use crate::cli::output::{Answer, Format, plural};
+use crate::cli::person::PersonsArg;
 use crate::cli::rows::{parameters, read, require_audit};
 
 /// Both runs together keep at most 2 million rows, which suffice for about a million subjects.
@@ -43,11 +44,13 @@ pub(in crate::cli) struct Arguments {
     #[arg(long, default_value_t = 20)]
     limit: usize,
     #[command(flatten)]
+    persons: PersonsArg,
+    #[command(flatten)]
     nodes: NodeArgs,
 }
 
 pub(super) async fn run(arguments: &Arguments, format: Format) -> Result<Answer, Failure> {
-    let policy = load(&arguments.file.file)?.policy;
+    let policy = translated_policy(&arguments.file.file, &arguments.persons)?;
     let cluster = arguments.nodes.find()?;
     let mut client = cluster.client().await?;
     require_audit(&mut client).await.map_err(|error| {

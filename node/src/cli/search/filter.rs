@@ -7,6 +7,7 @@ use cybermesh_service::Failure;
 use cybermesh_service::time::{parse_time, utc_from_ms};
 
 use crate::cli::output::{Answer, SEVERITIES};
+use crate::cli::person::{PERSON, PersonsArg};
 use crate::cli::rule_rows::{parse_one_tenant, parse_subject};
 
 /// A node returns at most 1,000 rows at once.
@@ -76,6 +77,8 @@ pub(in crate::cli) struct Filter {
     /// Select the events of this case.
     #[arg(long, value_name = "ID")]
     case: Option<String>,
+    #[command(flatten)]
+    pub(super) persons: PersonsArg,
 }
 
 impl Filter {
@@ -91,8 +94,16 @@ impl Filter {
             correlation_id: self.case.clone().unwrap_or_default(),
             ..self.range.filter()?
         };
+        let tenant = self.range.tenant.as_deref();
+        for label in &mut filter.labels {
+            if let Some((key, value)) = label.split_once('=')
+                && let Some(name) = value.strip_prefix(PERSON)
+            {
+                *label = format!("{key}={}", self.persons.pseudonym(name, tenant, None)?);
+            }
+        }
         if let Some(text) = &self.subject {
-            let subject = parse_subject(text, self.kind.as_deref())?;
+            let subject = self.persons.subject(parse_subject(text, self.kind.as_deref())?, tenant, None)?;
             filter.kind = subject.kind.to_string();
             filter.value = subject.value.to_string();
         }

@@ -20,6 +20,7 @@ use super::filter::{Paging, Range, with_completeness, with_kind, with_next};
 use super::found::invalid;
 use crate::cli::nodes::NodeArgs;
 use crate::cli::output::{Answer, Format, plural};
+use crate::cli::person::PersonsArg;
 use crate::cli::rows::Owners;
 use crate::cli::rule_rows::{
     HINT_TIMEOUT, creator, parse_subject, reason, scope_label, subject_label, summary,
@@ -40,6 +41,8 @@ pub(in crate::cli) struct History {
     range: Range,
     #[command(flatten)]
     paging: Paging,
+    #[command(flatten)]
+    persons: PersonsArg,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -114,8 +117,10 @@ fn request_about(subject: &Subject) -> pb::RuleHistoryRequest {
 }
 
 pub(in crate::cli) fn run(arguments: &History, format: Format) -> Result<Answer, Failure> {
-    let History { subject, kind, range, paging, nodes } = arguments;
+    let History { subject, kind, range, paging, persons, nodes } = arguments;
     let subject = subject.as_deref().map(|text| parse_subject(text, kind.as_deref())).transpose()?;
+    let subject =
+        subject.map(|subject| persons.subject(subject, range.tenant.as_deref(), None)).transpose()?;
     let pb::Filter { since_ms, until_ms, tenant, .. } = range.filter()?;
     let about = subject.as_ref().map(request_about).unwrap_or_default();
     let request = pb::RuleHistoryRequest { since_ms, until_ms, tenant, ..about };

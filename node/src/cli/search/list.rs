@@ -3,6 +3,7 @@
 use clap::Args;
 use cybermesh_api::pb;
 use cybermesh_service::Failure;
+use cybermesh_service::persons::Names;
 use cybermesh_service::process::block_on;
 
 use super::filter::{Filter, Paging, with_completeness, with_kind, with_next};
@@ -28,6 +29,7 @@ pub(in crate::cli) struct List {
 
 pub(in crate::cli) fn run(arguments: &List, format: Format) -> Result<Answer, Failure> {
     let List { filter, paging, oldest_first, no_verify, nodes } = arguments;
+    let store = filter.persons.open()?;
     let filter = filter.read()?;
     let cluster = nodes.find()?;
     block_on(async {
@@ -53,7 +55,12 @@ pub(in crate::cli) fn run(arguments: &List, format: Format) -> Result<Answer, Fa
             let covered = reply.searched.unwrap_or_default();
             let all = searched.get_or_insert(covered);
             all.complete_since_ms = all.complete_since_ms.max(covered.complete_since_ms);
-            table.add_page(events.iter().map(|found| found.row(format)).collect(), format)?;
+            let mut names = Names::new(store.as_ref());
+            let mut rows = Vec::from_iter(events.iter().map(|found| found.row(format)));
+            for (row, found) in rows.iter_mut().zip(&events) {
+                row.iter_mut().try_for_each(|cell| names.restore(&found.signed.event().tenant, cell))?;
+            }
+            table.add_page(rows, format)?;
             Ok((events.len(), reply.next))
         };
         let (count, next) = paging.read(page).await?;

@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 use cybermesh_api::pb;
 use cybermesh_proto::{Digest, Kid};
 use cybermesh_service::Failure;
+use cybermesh_service::persons::Names;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use serde_json::{Value, json};
@@ -45,6 +46,7 @@ pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
         Command::Types(top) => (top, pb::Group::Types, "type"),
         Command::Producers(top) => (top, pb::Group::Producers, "producer"),
     };
+    let store = filter.persons.open()?;
     let filter = filter.read()?;
     let request = pb::TopRequest { filter: Some(filter.clone()), by: by.into(), limit: *limit, step_ms: 0 };
     let cluster = nodes.find()?;
@@ -74,7 +76,7 @@ pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
                 pb::Group::Types => event.r#type.clone(),
                 _ => newest.producer.clone(),
             };
-            rows.push(vec![
+            let mut row = vec![
                 json!(name),
                 json!(group.events),
                 json!(utc_from_ms(newest.time_ms)),
@@ -82,7 +84,10 @@ pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
                 json!(newest.title()),
                 json!(event.tenant),
                 json!(newest.signed.id().to_string()),
-            ]);
+            ];
+            let mut names = Names::new(store.as_ref());
+            row.iter_mut().try_for_each(|cell| names.restore(&event.tenant, cell))?;
+            rows.push(row);
         }
         let headline = format!("the top {} in {}", plural(rows.len(), noun), plural(events, "event"));
         let answer = Answer::new(if rows.is_empty() { "no event matches".into() } else { headline })

@@ -102,6 +102,9 @@ pub struct Event {
     /// The marking of the Traffic Light Protocol, such as `AMBER+STRICT`.
     pub tlp: Option<&'static str>,
     pub encrypted: bool,
+    /// Only an event with an encrypted payload has this member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
     pub content_type: Option<String>,
     /// The payload in base64.
     pub payload: String,
@@ -109,6 +112,20 @@ pub struct Event {
     /// The parsed payload. Only records have it, and only for unencrypted JSON of a bounded size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<Value>,
+}
+
+/// The parameters with which a reader decrypts a payload.
+#[derive(Serialize, ToSchema)]
+pub struct Encryption {
+    pub scheme: u32,
+    /// The name of the reader.
+    pub reader: String,
+    /// The SHA-256 of the reader's public key.
+    pub recipient: String,
+    /// HPKE's encapsulation in base64.
+    pub encapsulation: String,
+    /// The pseudonym of the person whose secret also encrypts the payload.
+    pub person: Option<String>,
 }
 
 /// The origin of the content with which a redrive migrated an event.

@@ -46,5 +46,6 @@ pub mod stream_failover;
 pub mod stream_fanout;
 pub mod takeover;
 pub mod throttled;
+pub mod tokens;
 pub mod topic_changes;
 pub mod wrong_password;

@@ -12,6 +12,7 @@ use cybermesh_executor::score::{ReviewStatus, ScoreRow};
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
+use cybermesh_proto::reader::Reader;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::problem::Problem;
@@ -39,7 +40,7 @@ pub(super) struct RowQuery {
     #[serde(default)]
     proof: bool,
     /// The tenant of a score, or `*` for the joint score. The default is the visible tenant with the highest score.
-    /// For a conduct or a stream, the default is the tenant of the key.
+    /// For a conduct or a stream, the default is the tenant of the key. A reader needs its tenant.
     tenant: Option<String>,
 }
 
@@ -67,6 +68,7 @@ enum RowContent {
     Key(RegisteredKey),
     Conduct(ProducerConduct),
     Stream(ProducerStream),
+    Reader(ReaderPeriods),
     Epoch(EpochMembers),
     /// The parameters of the chain, by name.
     Parameters(BTreeMap<&'static str, u64>),
@@ -117,6 +119,13 @@ struct ProducerStream {
 }
 
 #[derive(Serialize, ToSchema)]
+struct ReaderPeriods {
+    revision: u64,
+    /// The end of the last period, or null for a removed reader.
+    until_ms: Option<u64>,
+}
+
+#[derive(Serialize, ToSchema)]
 struct EpochMembers {
     validators: Vec<String>,
 }
@@ -136,7 +145,7 @@ pub(super) async fn single_row(
     read_row(&app, &rights, &path?.0, "", &query?.0).await
 }
 
-/// Returns a row of the state, such as the score `ip/10.0.0.5`, `key/KID`, `stream/KID/0` or `epoch/0`.
+/// Returns a row of the state, such as the score `ip/10.0.0.5`, `key/KID`, `stream/KID/0`, `reader/soc` or `epoch/0`.
 #[utoipa::path(
     get, path = "/v1/state/{kind}/{*value}",
     params(("kind" = String, Path), ("value" = String, Path), RowQuery),
@@ -252,6 +261,10 @@ fn describe(row: &RowName, value: &[u8]) -> Option<RowContent> {
             RowContent::Conduct(ProducerConduct { conduct_bp: bp, quarantined: quarantined != 0, streams })
         }
         RowName::Stream(..) => RowContent::Stream(ProducerStream { highest_seq: read::<Stream>(value)?.top }),
+        RowName::Reader(..) => {
+            let Reader { revision, periods, .. } = read(value)?;
+            RowContent::Reader(ReaderPeriods { revision, until_ms: periods.last().map(|last| last.until_ms) })
+        }
         RowName::Epoch(_) => {
             let validators =
                 read::<EpochRow>(value)?.set.iter().map(|member| member.name.to_string()).collect();

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::checks::{Check, DEBUG_REPORT, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
-    DAY_MS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING, QUOTA_USED, SILENT_AGENTS, Samples,
-    WINDOW_MS,
+    DAY_MS, ENDING_READERS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING, QUOTA_USED,
+    SILENT_AGENTS, Samples, WINDOW_MS,
 };
 
 const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
@@ -378,6 +378,16 @@ const ALERTS: &[Alert] = &[
         seen: ["no agent is silent", "agents are stale or unreachable, and may lack new rules; agents: {}"],
         remedy: "start the agent on each silent host, or remove it",
         command: "cybermesh agent list",
+    },
+    Alert {
+        name: "ReaderKeysEnding",
+        check: "readers",
+        condition: Condition::Above(ENDING_READERS, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no reader runs out of keys", "readers have at most one period left; readers: {}"],
+        remedy: "add periods to the reader's key file, and register them",
+        command: "cybermesh reader extend --help",
     },
     Alert {
         name: "EventsDropped",

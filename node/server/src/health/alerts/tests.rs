@@ -171,6 +171,12 @@ fn silent_agent_warns_until_it_acknowledges() {
 }
 
 #[test]
+fn reader_in_its_last_period_warns_until_it_has_more() {
+    let ending = |second: u64| values(&[(ENDING_READERS, u64::from((100..200).contains(&second)))]);
+    assert_eq!(changes("readers", 300, ending), [(100, Severity::Warning), (200, Severity::Ok)]);
+}
+
+#[test]
 fn quota_warns_after_a_minute_at_80_percent() {
     let used = |second: u64| values(&[(QUOTA_USED, if (100..200).contains(&second) { 80 } else { 79 })]);
     assert_eq!(changes("quotas", 300, used), [(160, Severity::Warning), (200, Severity::Ok)]);

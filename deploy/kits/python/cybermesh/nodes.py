@@ -1,0 +1,98 @@
+"""Asks one node over HTTP, and proves the decision of its answer."""
+
+import json
+import socket
+import time
+from base64 import b64decode
+from contextlib import closing, suppress
+from copy import copy
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from threading import Timer
+from types import SimpleNamespace
+from urllib.parse import urlencode, urlsplit
+
+from .consensus import Decision, DecisionCertificate
+from .epochs import KnownEpochs
+from .limits import KIB
+from .receipt import CERTIFICATE, HISTORY, PATH, HistoryProof, prove
+from .refusal import Refusal, ensure
+from .schema import decode_canonical
+from .tokens import token_headers
+
+# The size limit of an answer. A page has at most 2 MiB of rows, or 200 rows with their proofs.
+ANSWER_BYTES_MAX = 8192 * KIB
+# An answer may take 10 s. A node that lacks the height, or limits the rate, is asked 3 times, with a pause of 1 s.
+WAIT_S, TRIES, PAUSE_S = 10, 3, 1
+# The errors that an unreachable or misbehaving node can cause.
+BAD_ANSWER = (OSError, HTTPException, Refusal, ValueError, LookupError, TypeError, OverflowError, RecursionError)
+
+
+class Node:
+    """The HTTP API of one node. `tls` is an `ssl.SSLContext`, and `token` is an API key or a JWT."""
+
+    def __init__(self, address: str, tls=None, token: str | None = None):
+        self.address, self.url, self.tls, self.headers = address, urlsplit(address), tls, token_headers(address, token)
+
+    def get(self, path: str, query: dict) -> dict:
+        """Returns a JSON answer."""
+        return json.loads(self.read(f"{path}?{urlencode(query)}"))
+
+    def read(self, target: str, bytes_max: int = ANSWER_BYTES_MAX, tries: int = TRIES) -> bytes:
+        """Returns the body of an answer."""
+        status, body = self._request(target, bytes_max)
+        if status == 200:
+            return body
+        if status == 403:
+            raise OSError(f"HTTP status 403 for {target}; pass a `scope` or tenant that this credential may read")
+        if status != 429 or tries == 1:
+            raise OSError(f"HTTP status {status}")
+        time.sleep(PAUSE_S)
+        return self.read(target, bytes_max, tries - 1)
+
+    def _request(self, target: str, bytes_max: int) -> tuple:
+        """Returns status and body. Unlike `urlopen`, the request follows no redirect and has a total deadline."""
+        if self.url.scheme == "https":
+            connection = HTTPSConnection(self.url.netloc, timeout=WAIT_S, context=self.tls)
+        elif self.url.scheme == "http":
+            connection = HTTPConnection(self.url.netloc, timeout=WAIT_S)
+        else:
+            raise ValueError("a node address must begin with http:// or https://")
+        with closing(connection):
+            connection.request("GET", self.url.path + target, headers=self.headers)
+            deadline = Timer(WAIT_S, _shut_down, [connection.sock])
+            deadline.start()
+            try:
+                with connection.getresponse() as answer:
+                    return answer.status, answer.read(bytes_max)
+            finally:
+                deadline.cancel()
+
+
+def _shut_down(stream) -> None:
+    # `SSLSocket.shutdown` would drop the TLS state while another thread reads.
+    with suppress(OSError):
+        socket.socket.shutdown(stream, socket.SHUT_RDWR)
+
+
+def proven_decision(known: KnownEpochs, chain: bytes, proof: dict) -> Decision:
+    """Returns the decision of a proof in JSON, unless the proof rests on retired keys."""
+    decision = from_base64(Decision, proof["decision"])
+    certificate = from_base64(DecisionCertificate, proof["certificate"])
+    decision_proof = CERTIFICATE, certificate
+    if proof["newer"]:
+        path = PATH.from_cbor([b64decode(step) for step in proof["path"]])
+        decision_proof = HISTORY, HistoryProof(
+            decision=from_base64(Decision, proof["newer"]), certificate=certificate, path=path
+        )
+    # A proof can record the end of an epoch, so each thread works on its own copy.
+    known = copy(known)
+    known.ends = list(known.ends)
+    top = prove(SimpleNamespace(decision=decision, decision_proof=decision_proof), chain, known)
+    live = top.ends_epoch() or not known.has_ended(top.epoch)
+    ensure(live, "receipt.epoch_ended", "the certificate rests on retired keys")
+    return decision
+
+
+def from_base64(kind, text: str):
+    """Decodes a canonical message of an answer."""
+    return decode_canonical(kind, b64decode(text))

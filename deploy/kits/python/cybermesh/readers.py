@@ -1,0 +1,91 @@
+"""Fetches the public keys of a reader from the nodes, and proves them from the genesis hash."""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Iterable
+from functools import partial
+from ssl import SSLContext
+
+from .consensus import EpochChange
+from .encryption import encrypt
+from .epochs import KnownEpochs
+from .genesis import open_genesis
+from .limits import GENESIS_BYTES_MAX, KIB, NAME_BYTES_MAX, PERIODS_MAX, READER_KEY_BYTES
+from .nodes import BAD_ANSWER, Node, from_base64, proven_decision
+from .refusal import ensure
+from .schema import NUMBER, Fixed, ListOf, Record, Row, Text, decode_canonical
+from .state import StateProof, check_state
+
+# An idle chain decides every 10 s. A state that is older than 60 s could show a key that has been replaced.
+REFRESH_S, AGE_S_MAX = 10, 60
+READERS_SPACE = b"\x2b"
+
+
+class ReaderRow(Record):
+    """A reader as stored in the state. Each period has its beginning, its end and its key."""
+
+    NAME, BYTES_MAX = "reader row", 48 * KIB
+    PERIODS = ListOf(Row(NUMBER, NUMBER, Fixed(READER_KEY_BYTES)), PERIODS_MAX)
+    FIELDS = {"name": Text(NAME_BYTES_MAX), "revision": NUMBER, "periods": PERIODS}
+
+
+class Reader:
+    """A reader for which producers encrypt. `chain` is the trusted genesis hash, and `nodes` are HTTP addresses.
+
+    The keys come from a proven state that is at most 60 s old, and never from an older revision than before.
+    """
+
+    def __init__(
+        self, name: str, tenant: str, chain: bytes, nodes: Iterable[str], tls: SSLContext | None = None, token: str | None = None
+    ):
+        self.name, self.tenant, self.chain = name, tenant, chain
+        self._nodes, self._lock, self._known = deque(Node(node, tls, token) for node in nodes), threading.Lock(), None
+        self._row = self._absent = ReaderRow(name=name, revision=0, periods=[])
+        self._decided_s, self._asked_s, self._failure = 0.0, 0.0, "no node is named"
+
+    def cipher_for(self, event):
+        """Returns a function that encrypts the event's present payload, and takes the event once it has its number."""
+        ensure(event.tenant == self.tenant, "reader.no_key", f"the reader {self.name} belongs to the tenant {self.tenant}")
+        ensure(not (event.encryption or event.custody), "event.field", "encryption or custody already covers the payload")
+        with self._lock:
+            now_s = time.time()
+            key = self._key(event, now_s)
+            if key is None or time.monotonic() - self._asked_s > REFRESH_S:
+                self._refresh(now_s)
+                key = self._key(event, now_s)
+            is_recent = now_s - self._decided_s <= AGE_S_MAX
+            ensure(is_recent, "reader.no_key", f"no node proves recent keys of the reader {self.name}; {self._failure}")
+        ensure(key is not None, "reader.no_key", f"the reader {self.name} has no key for now; see `cybermesh reader list`")
+        return partial(encrypt, self.name, key, event.payload)
+
+    def _key(self, event, now_s: float) -> bytes | None:
+        periods = self._row.periods if now_s - self._decided_s <= AGE_S_MAX else []
+        keys = (key for ms in (event.created_at_ms, now_s * 1000) for begin, end, key in periods if begin <= ms < end)
+        return next(keys, None)
+
+    def _refresh(self, now_s: float) -> None:
+        for _ in range(len(self._nodes)):
+            try:
+                self._fetch(self._nodes[0], now_s)
+                break
+            except BAD_ANSWER as error:
+                self._failure = f"{self._nodes[0].address}: {error}"
+                self._nodes.rotate(-1)
+        self._asked_s = time.monotonic()
+
+    def _fetch(self, node: Node, now_s: float) -> None:
+        if self._known is None:
+            self._known = KnownEpochs(open_genesis(node.read("/v1/genesis", GENESIS_BYTES_MAX), self.chain), [], None)
+        while changes := node.get("/v1/epoch-changes", {"from_epoch": len(self._known.ends)})["epoch_changes"]:
+            for change in changes:
+                self._known.extend(from_base64(EpochChange, change))
+        answer = node.get(f"/v1/state/reader/{self.name}", {"tenant": self.tenant, "proof": "true"})["proof"]
+        decision, proof = proven_decision(self._known, self.chain, answer["decision"]), from_base64(StateProof, answer["row"])
+        check_state(proof, decision)
+        is_wanted = proof.key == READERS_SPACE + f"{self.tenant}\0{self.name}".encode()
+        ensure(is_wanted, "state_proof.form", "a row that was not asked for")
+        row = self._absent if proof.value is None else decode_canonical(ReaderRow, proof.value)
+        is_recent = now_s - decision.time_us / 1e6 <= AGE_S_MAX and row.revision >= self._row.revision
+        ensure(is_recent, "state_proof.height", "the state is old; check the node, and this machine's clock")
+        self._row, self._decided_s = row, max(self._decided_s, decision.time_us / 1e6)

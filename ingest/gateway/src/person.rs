@@ -1,0 +1,127 @@
+//! The setting `person`: the places of a record at which a person's name stands.
+//!
+//! The gateway replaces whole values, and never searches a text. An attacker picks the name, and a name such as `false`
+//! must not change another field.
+
+use std::fmt;
+
+use cybermesh_service::persons::{PersonSettings, canonical_name};
+use regex::Regex;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// One step of a path: `.name`, `["any name"]` or `[0]`.
+const STEP: &str = r#"\.(\w+)|\["([^"\\]+)"\]|\[([0-9]+)\]"#;
+
+/// The value of `person`.
+#[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
+#[serde(untagged, expecting = "`person` is true, a path such as \"${record.user}\", or a list of paths")]
+pub(crate) enum PersonSetting {
+    /// `true` takes the paths of the preset.
+    OfPreset(bool),
+    Path(String),
+    Paths(Vec<String>),
+}
+
+impl PersonSetting {
+    pub(crate) fn paths(&self) -> &[String] {
+        match self {
+            Self::OfPreset(_) => &[],
+            Self::Path(path) => std::slice::from_ref(path),
+            Self::Paths(paths) => paths,
+        }
+    }
+
+    /// Adds the paths of a preset, so that a misspelt path cannot put the preset's names on the chain.
+    pub(crate) fn with_preset(self, preset: Option<Self>) -> Self {
+        match preset {
+            Some(preset) if self == Self::OfPreset(true) || self == preset => preset,
+            Some(preset) if !self.paths().is_empty() => Self::Paths([self.paths(), preset.paths()].concat()),
+            _ => self,
+        }
+    }
+}
+
+/// The table `[persons]`. `Debug` hides it, because a URL may contain a password.
+#[derive(Clone, Deserialize)]
+#[serde(try_from = "toml::Table")]
+pub(crate) struct PersonsTable(pub(crate) PersonSettings);
+
+impl TryFrom<toml::Table> for PersonsTable {
+    type Error = String;
+
+    /// A default would move the store away from the key file, and give every person a new pseudonym.
+    fn try_from(table: toml::Table) -> Result<Self, String> {
+        if !table.contains_key("store") {
+            return Err(
+                "[persons] needs `store`; without the table, it is `persons` beside the key file".into()
+            );
+        }
+        table.try_into().map(Self).map_err(|error: toml::de::Error| error.message().to_owned())
+    }
+}
+
+impl fmt::Debug for PersonsTable {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("PersonsTable")
+    }
+}
+
+/// The paths as JSON pointers.
+#[derive(Clone, Debug)]
+pub(crate) struct PersonPaths(Vec<String>);
+
+impl PersonPaths {
+    pub(crate) fn new(paths: &[String]) -> Result<Self, String> {
+        paths.iter().map(|path| pointer(path)).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Returns the canonical name at the first path that has one.
+    pub(crate) fn name(&self, record: &Value) -> Option<String> {
+        self.0.iter().find_map(|pointer| name_of(record.pointer(pointer)?))
+    }
+
+    /// Returns the record with the pseudonym in the place of the person's name, and `anonymous` for another name.
+    pub(crate) fn replaced(&self, original: &Value, pseudonym: &str) -> Value {
+        let (person, mut record) = (self.name(original), original.clone());
+        for pointer in &self.0 {
+            if let Some(name) = original.pointer(pointer).and_then(name_of)
+                && let Some(value) = record.pointer_mut(pointer)
+            {
+                *value = if person == Some(name) { pseudonym } else { "anonymous" }.into();
+            }
+        }
+        record
+    }
+}
+
+fn name_of(value: &Value) -> Option<String> {
+    let name = match value {
+        Value::Null => return None,
+        Value::String(text) => canonical_name(text),
+        other => canonical_name(&other.to_string()),
+    };
+    (!name.is_empty()).then_some(name)
+}
+
+fn pointer(path: &str) -> Result<String, String> {
+    let step = Regex::new(STEP).map_err(|error| error.to_string())?;
+    let steps = path.strip_prefix("${record").and_then(|rest| rest.strip_suffix('}')).unwrap_or_default();
+    if steps.is_empty() || !step.replace_all(steps, "").is_empty() {
+        return Err(format!("`person` has {path}, which is no plain path such as ${{record.user}}"));
+    }
+    let names = step.captures_iter(steps).map(|found| found.extract::<1>().1);
+    Ok(names.map(|[name]| format!("/{}", name.replace('~', "~0").replace('/', "~1"))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misspelt_path_still_hides_the_name_that_the_preset_knows() {
+        let path = |name: &str| PersonSetting::Path(format!("${{record.{name}}}"));
+        let paths = PersonPaths::new(path("usr").with_preset(Some(path("user"))).paths()).unwrap();
+        assert_eq!(paths.replaced(&serde_json::json!({ "user": "zelda" }), "p-1")["user"], "p-1");
+    }
+}

@@ -1,0 +1,44 @@
+//! Reads the public keys of a tenant's readers, with proofs.
+//!
+//! Every result is recent, because an old state could show a key that the administrators have replaced.
+
+use cybermesh_executor::rows::{Space, keys};
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::reader::Reader;
+use cybermesh_service::Failure;
+use cybermesh_service::time::{format_duration, now_ms};
+
+use crate::{Client, read_row};
+
+/// A decision is at most 60 s old. An idle chain decides every 10 s, and an old state would hide used numbers, newly
+/// allowed types and replaced keys.
+pub const DECISION_AGE_MS_MAX: u64 = 60_000;
+
+/// Refuses a decision that is too old for a producer.
+pub(crate) fn check_recent(decision: &Decision) -> Result<(), Failure> {
+    let age_ms = now_ms().saturating_sub(decision.time_us.get() / 1000);
+    if age_ms > DECISION_AGE_MS_MAX {
+        let what = format!("the newest decision is {} old", format_duration(age_ms));
+        return Err(Failure::unhealthy(what, "check the node, and this machine's clock"));
+    }
+    Ok(())
+}
+
+impl Client {
+    /// Reads one reader, or returns `None` if the tenant has never had a reader of this name. A removed reader has no
+    /// periods.
+    pub async fn reader(&mut self, tenant: &str, name: &str) -> Result<Option<Reader>, Failure> {
+        let proven = self.row(keys::reader(tenant, name), 0).await?;
+        check_recent(&proven.decision)?;
+        proven.proof.value.map(|value| read_row(value.as_slice())).transpose()
+    }
+
+    /// Reads all readers of a tenant, ascending by name. The list is proven to be complete, and includes removed readers.
+    pub async fn readers(&mut self, tenant: &str) -> Result<(Decision, Vec<Reader>), Failure> {
+        let id = keys::subtree(Space::Readers, tenant);
+        let list = self.at_one_height(async |client| Ok(client.subtree(&id, 0).await?)).await?;
+        check_recent(&list.decision)?;
+        let readers = list.rows.iter().map(|(_, value)| read_row(value)).collect::<Result<_, _>>()?;
+        Ok((list.decision, readers))
+    }
+}

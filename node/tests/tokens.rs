@@ -1,0 +1,197 @@
+//! Keys outside files: passphrase commands, and Ed25519 keys in SoftHSM.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use cryptoki::context::{CInitializeArgs, CInitializeFlags, Pkcs11};
+use cryptoki::mechanism::Mechanism;
+use cryptoki::object::Attribute;
+use cryptoki::session::{Session, UserType};
+use cybermesh_fixtures::softhsm::{MODULE, PIN, SoftToken, VARIABLE};
+use cybermesh_keys::{Fast, KeyError, KeyRole, KeySet, Signer as _, key_text, open_key_text};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::keys::{Algorithm, SignatureCheck as _};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::common::{Workspace, run};
+
+/// Returns the token of this process. SoftHSM finds it only through the environment, so the first call runs the test
+/// again in a child, and returns `None`.
+fn own_token() -> Option<SoftToken> {
+    if let Some(folder) = std::env::var_os("TOKEN_UNDER_TEST") {
+        return Some(SoftToken(folder.into()));
+    }
+    let folder = TempDir::new().unwrap();
+    let token = SoftToken::create(folder.path());
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", std::thread::current().name().unwrap()]);
+    let ended =
+        child.env("TOKEN_UNDER_TEST", folder.path()).env(VARIABLE, token.settings()).output().unwrap();
+    let printed = String::from_utf8_lossy(&ended.stdout);
+    assert!(ended.status.success() && printed.contains("1 passed"), "{}: {printed}", ended.status);
+    None
+}
+
+fn generate(name: &str, pin: &str) -> Result<KeySet, KeyError> {
+    KeySet::generate_in_token(KeyRole::Producer, Algorithm::MlDsa44, &SoftToken::uri(name), pin)
+}
+
+fn refusal(opened: Result<KeySet, KeyError>) -> String {
+    opened.unwrap_err().to_string()
+}
+
+fn signs(keys: &KeySet) -> bool {
+    let Ok(halves) = keys.sign(b"text") else { return false };
+    let public = keys.key_list().key(Algorithm::Ed25519).unwrap().try_into().unwrap();
+    assert_eq!(
+        halves.iter().map(|half| half.0).collect::<Vec<_>>(),
+        [Algorithm::Ed25519, Algorithm::MlDsa44]
+    );
+    assert!(Fast.ed25519_strict(public, b"text", halves[0].1.as_slice().try_into().unwrap()));
+    true
+}
+
+fn until(what: &str, condition: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !condition() {
+        assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
+        std::thread::park_timeout(Duration::from_millis(20));
+    }
+}
+
+/// Logs in as another tool would. The session ends with the value, and the library stays initialised.
+fn log_in() -> Session {
+    let module = Pkcs11::new(MODULE).unwrap();
+    drop(module.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK)));
+    let session = module.open_rw_session(module.get_slots_with_initialized_token().unwrap()[0]).unwrap();
+    drop(session.login(UserType::User, Some(&PIN.into())));
+    session
+}
+
+#[test]
+fn two_keys_of_one_token_fail_while_it_is_away_and_both_sign_after_its_return() {
+    let Some(token) = own_token() else { return };
+    let keys = ["first", "second"].map(|name| generate(name, PIN).unwrap());
+    until("both keys sign", || keys.iter().all(signs));
+    token.unplug();
+    assert!(!keys.iter().any(signs));
+    until("the outage has its reason", || keys[0].outage().as_deref() == Some("the token is absent"));
+    token.plug_in();
+    until("the outage ends without a request", || keys.iter().all(|key| key.outage().is_none()));
+    until("both keys sign again", || keys.iter().all(signs));
+}
+
+#[test]
+fn wrong_pin_extractable_key_and_other_key_are_refused() {
+    let Some(_token) = own_token() else { return };
+    assert!(refusal(generate("key", "another PIN")).contains("refused the PIN"));
+
+    let session = log_in();
+    let both = [Attribute::Token(true), Attribute::Label(b"loose".into())];
+    let public = [&both[..], &[Attribute::EcParams(vec![0x06, 0x03, 0x2b, 0x65, 0x70])]].concat();
+    let private = [&both[..], &[Attribute::Sensitive(true), Attribute::Extractable(true)]].concat();
+    session.generate_key_pair(&Mechanism::EccEdwardsKeyPairGen, &public, &private).unwrap();
+    drop(session);
+    assert!(refusal(generate("loose", PIN)).contains("can leave the token"));
+
+    let public_key = |keys: KeySet| keys.key_list().key(Algorithm::Ed25519).unwrap().to_vec();
+    let adopted = [(); 2].map(|()| public_key(generate("key", PIN).unwrap()));
+    assert_eq!(adopted[0], adopted[1]);
+    let other = KeySet::generate(KeyRole::Producer, Algorithm::MlDsa44).unwrap();
+    assert!(refusal(other.move_to_token(&SoftToken::uri("key"), PIN)).contains("another key"));
+}
+
+#[test]
+fn pin_that_has_become_wrong_is_reported() {
+    let Some(token) = own_token() else { return };
+    let keys = generate("key", PIN).unwrap();
+    log_in().set_pin(&PIN.into(), &"a newer PIN".into()).unwrap();
+    token.unplug();
+    assert!(!signs(&keys));
+    token.plug_in();
+    let is_refused = || keys.outage().is_some_and(|reason| reason.contains("refused the PIN"));
+    until("the token refuses the PIN", is_refused);
+    assert!(!signs(&keys));
+}
+
+#[test]
+fn changed_uri_loads_no_library() {
+    let Some(_token) = own_token() else { return };
+    let text = key_text(&generate("key", PIN).unwrap(), PIN).unwrap();
+    assert!(signs(&open_key_text(&text, PIN).unwrap()));
+    let changed = text.replace(MODULE, "/nowhere.so");
+    assert!(refusal(open_key_text(&changed, PIN)).contains("`seal` line"));
+
+    // Without the encrypted block, the seal has no secret input.
+    let line = |name: &str| changed.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    let public = cybermesh_proto::Digest::from_hex(line("ed25519: ")).unwrap();
+    let hashes = [sha256(&[line("uri: ").as_bytes()]), sha256(&[public.as_bytes()])];
+    let seal = sha256(&[
+        b"cybermesh key file 1 producer 1\n",
+        hashes[0].as_bytes(),
+        hashes[1].as_bytes(),
+        b"sign pkcs11\n",
+    ]);
+    let forged =
+        changed.split("\nuse: sign\npublic").next().unwrap().replace(line("seal: "), &seal.to_string());
+    assert!(refusal(open_key_text(&forged, PIN)).contains("do not match the role"));
+}
+
+#[test]
+fn commands_create_move_show_and_use_keys_in_a_token() {
+    let workspace = Workspace::new();
+    let token = SoftToken::create(&workspace.folder.path().join("token"));
+    let pin_file = workspace.folder.path().join("pin");
+    fs::write(&pin_file, format!("{PIN}\n")).unwrap();
+    let settings = token.settings();
+    let variables =
+        [(VARIABLE, settings.as_str()), ("CYBERMESH_PASSPHRASE_COMMAND", "echo this is not the PIN")];
+    let json = |arguments: &[&str]| {
+        let output = workspace.run(&[&["--output", "json"], arguments].concat(), &variables);
+        assert!(output.status.success(), "{output:?}");
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()
+    };
+    let uri = |name| format!("{}&pin-source=file:{}", SoftToken::uri(name), pin_file.display());
+
+    let created = json(&["keys", "create", "new.key", "--role", "administrator", "--pkcs11", &uri("new")]);
+    assert_eq!(created["ed25519"], uri("new"));
+    assert_eq!(json(&["keys", "show", "new.key.pub"])["kid"], created["kid"]);
+
+    let before = workspace.json(&["keys", "create", "old.key", "--open-keys"]);
+    assert_eq!(before["ed25519"], "in the file");
+    json(&["keys", "move", "old.key", "--pkcs11", &uri("old")]);
+    let after = json(&["keys", "show", "old.key"]);
+    assert_eq!((&after["kid"], &after["ed25519"]), (&before["kid"], &uri("old").into()));
+    let file = fs::read_to_string(workspace.folder.path().join("old.key")).unwrap();
+    assert_eq!((file.matches("BEGIN").count(), file.contains(PIN)), (1, false));
+
+    token.unplug();
+    let (exit, _, code) = workspace.fails(&["keys", "show", "old.key"], &variables);
+    assert_eq!((exit, code.as_str()), (3, "key.token"));
+}
+
+#[test]
+fn init_passes_its_passphrase_command_to_the_node_and_a_failing_command_stops_it() {
+    let workspace = Workspace::new();
+    let folder = workspace.folder.path();
+    fs::write(folder.join("vault"), "a passphrase, from a vault\n").unwrap();
+    let genesis = workspace.home(1).join("genesis.cbor");
+    let command = format!("cat \"{}\"", folder.join("vault").display());
+    let join =
+        ["init", "--dir", "new", "--join", genesis.to_str().unwrap(), "--name", "node-5", "--port", "7440"];
+    let chain = ["--genesis", &workspace.genesis(), "--peer", "node-1=127.0.0.1:7400"];
+    let made = run(folder, &[&join[..], &chain, &["--passphrase-command", &command]].concat(), &[]);
+    assert!(made.status.success(), "{made:?}");
+    workspace.json(&["config", "check", "--home", "new"]);
+
+    fs::remove_file(folder.join("vault")).unwrap();
+    let failed = workspace.run(&["start", "--home", "new"], &[]);
+    assert!(
+        String::from_utf8_lossy(&failed.stderr).contains("the passphrase command has failed"),
+        "{failed:?}"
+    );
+    let both = [("CYBERMESH_KEYS__PASSPHRASE_FILE", "vault")];
+    assert_eq!(workspace.fails(&["config", "check", "--home", "new"], &both).2, "config.home");
+}

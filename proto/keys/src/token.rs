@@ -1,0 +1,320 @@
+//! An Ed25519 key in a PKCS#11 token.
+//!
+//! **Promises.** One thread makes all calls for a key, so a token that hangs blocks no caller beyond [`DEADLINE`]. Each
+//! signature is verified. After an error or a missed deadline the token has an *outage*: signing fails at once, until
+//! the thread has reconnected and received a test signature in time.
+//!
+//! **Refusals.** The private key must be sensitive and not extractable. A refused PIN is never tried again, and the
+//! last try before the token locks itself is never used.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::io::Read as _;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use cryptoki::context::{CInitializeArgs, CInitializeFlags, Pkcs11};
+use cryptoki::error::{Error, RvError};
+use cryptoki::mechanism::Mechanism;
+use cryptoki::mechanism::eddsa::{EddsaParams, EddsaSignatureScheme};
+use cryptoki::object::{Attribute, AttributeType, ObjectClass, ObjectHandle};
+use cryptoki::session::{Session, UserType};
+use cryptoki::types::AuthPin;
+use cybermesh_proto::keys::SignatureCheck as _;
+use cybermesh_proto::{Code, Refusal};
+use zeroize::{Zeroize as _, Zeroizing};
+
+use crate::token_uri::TokenUri;
+use crate::{Fast, KeyError, Seed};
+
+/// A signature may take 1 s, with its wait in the queue. A slower validator would miss its views anyway.
+const DEADLINE: Duration = Duration::from_secs(1);
+/// The first login, with the creation of a key, may take 30 s.
+const OPEN_DEADLINE: Duration = Duration::from_secs(30);
+/// During an outage, the thread reconnects twice a second.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The queue has 256 places, one for a handshake with each validator of the largest set, and as many to spare.
+const QUEUE_MAX: usize = 256;
+/// The file of a PIN is read up to 4 KiB, like that of a passphrase.
+const PIN_BYTES_MAX: u64 = 4096;
+/// The message of a test signature, which no verifier accepts as a statement or a bundle.
+const PROBE: &[u8] = b"cybermesh token test";
+const WRONG_PIN: &str = "the token has refused the PIN; correct the PIN, and start again";
+/// The OID of Ed25519, in DER.
+const CURVE: [u8; 5] = [0x06, 0x03, 0x2b, 0x65, 0x70];
+
+/// The loaded libraries. A library has one state for the whole process, and a reset ends the sessions of all its keys.
+static MODULES: Mutex<BTreeMap<PathBuf, (Pkcs11, Sessions)>> = Mutex::new(BTreeMap::new());
+/// The session and the private key of each URI.
+type Sessions = BTreeMap<String, (Session, ObjectHandle)>;
+type Request = (Vec<u8>, SyncSender<Vec<u8>>);
+
+/// The action for a token that lacks the key.
+pub(crate) enum IfMissing {
+    Fail,
+    Generate,
+    Import(Seed),
+}
+
+/// The handle of a key in a token.
+pub(crate) struct Token {
+    pub(crate) uri: String,
+    pub(crate) public: Vec<u8>,
+    requests: SyncSender<Request>,
+    outage: Arc<Mutex<Option<String>>>,
+}
+
+impl Token {
+    /// Logs in and makes a test signature. Without `public`, the token names the public key. `passphrase` is the PIN,
+    /// unless the URI has a `pin-source`.
+    pub(crate) fn open(
+        uri: &str,
+        passphrase: &str,
+        public: Option<Vec<u8>>,
+        if_missing: IfMissing,
+    ) -> Result<Self, KeyError> {
+        let parsed = TokenUri::parse(uri).map_err(KeyError::format)?;
+        let failed = |note: String| refusal(format!("{note} ({uri})"));
+        let mut pin = Zeroizing::new(String::with_capacity(PIN_BYTES_MAX as usize));
+        if let Some(path) = &parsed.pin_file {
+            let read =
+                std::fs::File::open(path).and_then(|file| file.take(PIN_BYTES_MAX).read_to_string(&mut pin));
+            read.map_err(|error| failed(format!("the file of the PIN cannot be read: {error}")))?;
+        } else {
+            pin.push_str(passphrase);
+        }
+        let pin = Some(AuthPin::from(pin.lines().next().unwrap_or_default()));
+        let outage = Arc::new(Mutex::new(None));
+        let mut worker = Worker { uri: parsed, pin, public, if_missing, outage: Arc::clone(&outage) };
+        let (requests, queue) = sync_channel(QUEUE_MAX);
+        let (opened, outcome) = sync_channel(1);
+        let run = move || {
+            let public = worker.sign(PROBE).map(|_| worker.public.clone().unwrap_or_default());
+            worker.if_missing = IfMissing::Fail;
+            if opened.send(public).is_ok() {
+                worker.serve(&queue);
+            }
+        };
+        std::thread::Builder::new()
+            .name("token".into())
+            .spawn(run)
+            .map_err(|error| failed(error.to_string()))?;
+        let public = outcome.recv_timeout(OPEN_DEADLINE).unwrap_or_else(|_| Err(late(OPEN_DEADLINE)));
+        Ok(Self { uri: uri.to_owned(), public: public.map_err(failed)?, requests, outage })
+    }
+
+    /// Returns the reason why the token cannot sign now.
+    pub(crate) fn outage(&self) -> Option<String> {
+        lock(&self.outage).clone()
+    }
+
+    pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
+        let (answer, signature) = sync_channel(1);
+        if self.outage().is_none()
+            && self.requests.try_send((message.to_vec(), answer)).is_ok()
+            && let Ok(signature) = signature.recv_timeout(DEADLINE)
+        {
+            return Ok(signature);
+        }
+        Err(refusal(lock(&self.outage).get_or_insert_with(|| late(DEADLINE)).clone()))
+    }
+}
+
+/// The state of the `token` thread.
+struct Worker {
+    uri: TokenUri,
+    /// The PIN, until the token refuses it.
+    pin: Option<AuthPin>,
+    public: Option<Vec<u8>>,
+    if_missing: IfMissing,
+    outage: Arc<Mutex<Option<String>>>,
+}
+
+impl Worker {
+    fn serve(&mut self, queue: &Receiver<Request>) {
+        loop {
+            let request = queue.recv_timeout(PROBE_INTERVAL);
+            let has_outage = lock(&self.outage).is_some();
+            match request {
+                Ok((message, answer)) if !has_outage => match self.sign(&message) {
+                    // The caller may have given up.
+                    Ok(signature) => drop(answer.send(signature)),
+                    Err(reason) => *lock(&self.outage) = Some(reason),
+                },
+                Err(RecvTimeoutError::Timeout) if has_outage => {
+                    let began = Instant::now();
+                    let error = self.sign(PROBE).err();
+                    *lock(&self.outage) =
+                        error.or_else(|| (began.elapsed() > DEADLINE).then(|| late(DEADLINE)));
+                }
+                Ok(_) | Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    fn sign(&mut self, message: &[u8]) -> Result<Vec<u8>, String> {
+        self.pin.as_ref().ok_or(WRONG_PIN)?;
+        let mut modules = lock(&MODULES);
+        let (module, sessions) = match modules.entry(self.uri.module.clone()) {
+            Entry::Occupied(loaded) => loaded.into_mut(),
+            Entry::Vacant(new) => {
+                new.insert((Pkcs11::new(&self.uri.module).map_err(describe)?, Sessions::new()))
+            }
+        };
+        let signed = self.sign_with(module, sessions, message);
+        if signed.is_err() {
+            // Some libraries notice a token that has returned only when they are initialised again.
+            sessions.clear();
+            drop(module.clone().finalize());
+        }
+        signed
+    }
+
+    fn sign_with(
+        &mut self,
+        module: &Pkcs11,
+        sessions: &mut Sessions,
+        message: &[u8],
+    ) -> Result<Vec<u8>, String> {
+        let (session, key) = match sessions.entry(self.uri.text.clone()) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(new) => {
+                let session = self.log_in(module)?;
+                let key = self.private_key(&session)?;
+                new.insert((session, key))
+            }
+        };
+        if self.public.is_none() {
+            let object =
+                self.find(session, ObjectClass::PUBLIC_KEY)?.ok_or("the token lacks the public key")?;
+            // Tokens give the point as it is, or inside an OCTET STRING.
+            if let [Attribute::EcPoint(point)] =
+                &session.get_attributes(object, &[AttributeType::EcPoint]).map_err(describe)?[..]
+            {
+                self.public = point.last_chunk::<32>().map(Vec::from);
+            }
+        }
+        let mechanism = Mechanism::Eddsa(EddsaParams::new(EddsaSignatureScheme::Pure));
+        let signature = session.sign(&mechanism, *key, message).map_err(describe)?;
+        match (self.public.as_deref().unwrap_or_default().try_into(), signature.as_slice().try_into()) {
+            (Ok(public), Ok(bytes)) if Fast.ed25519_strict(public, message, bytes) => Ok(signature),
+            _ => Err("the token signs with another key".into()),
+        }
+    }
+
+    fn log_in(&mut self, module: &Pkcs11) -> Result<Session, String> {
+        match module.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK)) {
+            Ok(()) | Err(Error::Pkcs11(RvError::CryptokiAlreadyInitialized, _)) => {}
+            Err(error) => return Err(describe(error)),
+        }
+        let slots = module.get_slots_with_initialized_token().map_err(describe)?;
+        let tokens = slots.into_iter().filter_map(|slot| Some((slot, module.get_token_info(slot).ok()?)));
+        let tokens: Vec<_> = tokens.filter(|(_, token)| self.uri.matches(token)).collect();
+        let (slot, token) = only(tokens, "token")?.ok_or("the token is absent")?;
+        if token.user_pin_final_try() {
+            return Err(
+                "one more wrong PIN would lock the token; log in once with the token's own tool".into()
+            );
+        }
+        let session = match self.if_missing {
+            IfMissing::Fail => module.open_ro_session(slot),
+            IfMissing::Generate | IfMissing::Import(_) => module.open_rw_session(slot),
+        };
+        let session = session.map_err(describe)?;
+        match session.login(UserType::User, self.pin.as_ref()) {
+            Ok(()) | Err(Error::Pkcs11(RvError::UserAlreadyLoggedIn, _)) => Ok(session),
+            Err(Error::Pkcs11(RvError::PinIncorrect | RvError::PinInvalid | RvError::PinLenRange, _)) => {
+                self.pin = None;
+                Err(WRONG_PIN.into())
+            }
+            Err(error) => Err(describe(error)),
+        }
+    }
+
+    fn private_key(&self, session: &Session) -> Result<ObjectHandle, String> {
+        let protected = [Attribute::Sensitive(true), Attribute::Extractable(false)];
+        let mut private = self.uri.template(ObjectClass::PRIVATE_KEY);
+        private.extend(protected.iter().cloned().chain([Attribute::Private(true), Attribute::Sign(true)]));
+        let key = match (self.find(session, ObjectClass::PRIVATE_KEY)?, &self.if_missing) {
+            (Some(key), _) => key,
+            (None, IfMissing::Fail) => return Err("the token lacks the key".into()),
+            (None, IfMissing::Generate) => {
+                let mut public = self.uri.template(ObjectClass::PUBLIC_KEY);
+                public.extend([Attribute::EcParams(CURVE.into()), Attribute::Verify(true)]);
+                session
+                    .generate_key_pair(&Mechanism::EccEdwardsKeyPairGen, &public, &private)
+                    .map_err(describe)?
+                    .1
+            }
+            (None, IfMissing::Import(seed)) => {
+                private.extend([Attribute::EcParams(CURVE.into()), Attribute::Value(seed.expose().to_vec())]);
+                let created = session.create_object(&private);
+                if let Some(Attribute::Value(seed)) = private.last_mut() {
+                    seed.zeroize();
+                }
+                created.map_err(describe)?
+            }
+        };
+        let found = session.get_attributes(key, &[AttributeType::Sensitive, AttributeType::Extractable]);
+        if found.map_err(describe)? == protected {
+            Ok(key)
+        } else {
+            Err("the key can leave the token; use a key that is sensitive and not extractable".into())
+        }
+    }
+
+    fn find(&self, session: &Session, class: ObjectClass) -> Result<Option<ObjectHandle>, String> {
+        only(session.find_objects(&self.uri.template(class)).map_err(describe)?, "key")
+    }
+}
+
+fn only<T>(mut found: Vec<T>, kind: &str) -> Result<Option<T>, String> {
+    if found.len() > 1 { Err(format!("the URI fits more than one {kind}")) } else { Ok(found.pop()) }
+}
+
+/// Names an error briefly. The library's own texts are paragraphs of the standard.
+fn describe(error: Error) -> String {
+    match error {
+        Error::Pkcs11(code, function) => format!("the token answers {function:?} with {code:?}"),
+        other => format!("the token's library cannot be used: {other}"),
+    }
+}
+
+fn late(deadline: Duration) -> String {
+    format!("the token has not answered within {} s", deadline.as_secs())
+}
+
+fn refusal(note: String) -> KeyError {
+    Refusal::new(Code::KeyToken, note).into()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_that_hangs_has_an_outage_and_gets_no_further_request() {
+        let (requests, unserved) = sync_channel(QUEUE_MAX);
+        let token = Token { uri: String::new(), public: Vec::new(), requests, outage: Arc::default() };
+        for message in [b"first", b"later"] {
+            assert!(token.sign(message).unwrap_err().to_string().contains("has not answered"));
+        }
+        assert_eq!(token.outage(), Some(late(DEADLINE)));
+        assert_eq!(unserved.try_iter().map(|(message, _)| message).collect::<Vec<_>>(), [b"first"]);
+    }
+
+    #[test]
+    fn refused_pin_keeps_the_worker_from_the_library() {
+        let uri = TokenUri::parse("pkcs11:object=a?module-path=/nowhere.so").unwrap();
+        let mut worker =
+            Worker { uri, pin: None, public: None, if_missing: IfMissing::Fail, outage: Arc::default() };
+        assert_eq!(worker.sign(PROBE).unwrap_err(), WRONG_PIN);
+    }
+}
