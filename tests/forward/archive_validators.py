@@ -108,7 +108,7 @@ def equivocation(setup: Setup) -> str:
     [row] = postgres.query(name, "SELECT * FROM evidence")
     for (column, expected), found in zip(columns.items(), row, strict=True):
         assert_equal(found, expected, f"evidence.{column}")
-    item = (height, leaf.index, evidence.identity(), "evidence", proof, *[None] * 5, "evidence.applied", None, None)
+    item = (height, leaf.index, evidence.identity(), "evidence", proof, *[None] * 5, "evidence.applied", *[None] * 5)
     assert_equal(postgres.query(name, "SELECT * FROM transactions WHERE tx_id = %s", evidence.identity()), [item], "the item")
     return f"{cluster.names[leaf.author]} reported two proposals of {cluster.names[LEADER]} at height {height}"
 
