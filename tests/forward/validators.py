@@ -61,7 +61,7 @@ class Cluster(clusters.Cluster):
         def is_ready(index: int) -> bool:
             with suppress(OSError):
                 status = self.get("/v1/status", index)
-                return status["state"] == "ready" and status["links"] == len(self.nodes) - 1
+                return status["state"] == "ready" and status["links"] == len(self.nodes) - 1 and status["certified"] > 0
             return False
 
         for index, node in enumerate(self.nodes):
