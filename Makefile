@@ -14,7 +14,7 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help setup warm quick test gate nightly coverage check demo install bless sim faults model crash costs counts speed bench mutate mutants fuzz sizes differential effects \
-    conditions cluster hosts enforce detectors guides kafka keycloak openapi console forward up up-local down logs image
+    conditions cluster hosts enforce detectors guides kafka keycloak openapi console forward up up-local down logs image release stored-chain reproducible packages chart
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -48,6 +48,21 @@ demo: ## run a local cluster and show it at work (DEMO_EXIT=1: without waiting f
 
 install: ## put the program into /usr/local/bin; takes seconds after `make demo` (PROFILE=release PREFIX=/usr/local)
 	@bash scripts/install.sh
+
+release: ## write the packages, the archives, the image, the wheel and their checksums to dist/ (DIST=folder BINARIES=folder; Debian)
+	@bash scripts/release.sh
+
+stored-chain: ## add a small chain of this release to the fixtures, which all later programs must read
+	@bash scripts/store-chain.sh
+
+reproducible: ## check that a build in other folders gives the same programs (PACKAGES=cybermesh-agent)
+	@bash scripts/reproducible.sh
+
+packages: ## test a release with lintian and systemd-analyze, and install, upgrade and purge it in a chroot (BINARIES=folder; Debian, root)
+	@bash scripts/test-packages.sh
+
+chart: ## lint and validate the Helm chart, and run its pods in namespaces (BINARIES=folder; Helm or Go, root)
+	@bash scripts/chart.sh
 
 up: ## start four nodes, Apache Kafka, Prometheus and Grafana in containers
 	docker compose up --wait

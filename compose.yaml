@@ -3,6 +3,8 @@
 #   docker compose up --wait             builds the image, creates a chain once, and starts everything
 #   docker compose run --rm cli hello    prints the addresses, the credentials and the first commands
 #   docker compose down                  stops everything; with -v, the command also removes the chain
+#
+# With the compose.env of a release saved as .env, `up` pulls the published image, and builds only if that fails.
 name: cybermesh
 
 x-logging: &logging
@@ -11,7 +13,7 @@ x-logging: &logging
 x-patience: &patience {interval: 5s, start_period: 180s}
 
 x-program: &program
-  image: cybermesh:latest
+  image: ${CYBERMESH_IMAGE:-cybermesh:latest}
   pull_policy: never
   read_only: true
   cap_drop: [ALL]
@@ -47,7 +49,7 @@ services:
   init:
     <<: *program
     build: {context: ., dockerfile: deploy/image/Dockerfile}
-    pull_policy: build
+    pull_policy: ${CYBERMESH_PULL:-build}
     command: [init-volumes, /srv/cluster]
     network_mode: none
     healthcheck: {disable: true}

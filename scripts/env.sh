@@ -11,6 +11,7 @@ VENV=$CYBERMESH_CACHE/venv
 PY=$VENV/bin/python
 FORWARD_VENV=$CYBERMESH_CACHE/venv-forward
 OPENAPI_VENV=$CYBERMESH_CACHE/venv-openapi
+CHART_VENV=$CYBERMESH_CACHE/venv-chart
 export CYBERMESH_CACHE CARGO_TARGET_DIR LOCKED VENV PY
 
 # A shell that was opened before rustup was installed lacks rustup's folder in its PATH.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `make forward` tests `cybermesh forward` and the gateway's sources with four real validators, Apache Kafka, Redis,
 # PostgreSQL, rsyslog, moto for AWS, and rotel for traces. SCENARIOS selects among the scenarios of tests/forward/main.py.
-# SHORT=1 is the form of the gate: small sizes, and none of `pruned`, `bench`, `traces-cost` and `gateway-journal`.
+# SHORT=1 is the form of the gate: small sizes, and none of `pruned`, `bench`, `traces-cost` and those of the journal.
 #
 # PROFILE (release) is the build profile. BINARIES names a folder with a prebuilt `cybermesh` that has the feature `aws`,
 # as the program of `make test` does.

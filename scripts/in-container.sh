@@ -10,4 +10,4 @@ while IFS='=' read -r name _; do
     case $name in CYBERMESH_[A-Z]*__* | CYBERMESH_NODE_HOME | SSLKEYLOGFILE | ALLOWED_IPS | QUORUM_SIZE | LOG_LEVEL) variables+=(-e "$name") ;; esac
 done < <(env)
 exec docker run --rm --init --network host --read-only --cap-drop ALL --user "$(id -u):$(id -g)" \
-    -v /tmp:/tmp -v "$PWD:$PWD" -w "$PWD" "${variables[@]}" cybermesh:latest "$@"
+    -v /tmp:/tmp -v "$PWD:$PWD" -w "$PWD" "${variables[@]}" "${CYBERMESH_IMAGE:-cybermesh:latest}" "$@"

@@ -21,14 +21,10 @@ copy() {
         echo "install: $folder needs root, and sudo is missing; try \`make install PREFIX=\$HOME/.local\`" >&2
         return 1
     fi
-    # The build loads RocksDB from the user's cache, which other users cannot read and the user may delete.
-    local staged=$log_dir/cybermesh library=${folder%/bin}/lib/cybermesh/rocksdb.so cached
-    install -s "$program" "$staged" || return
-    cached=$(ldd "$staged" 2>/dev/null | awk '$1 ~ /\/rocksdb.so$/ { print $1 }')
-    if [ -n "$cached" ]; then
-        patchelf --replace-needed "$cached" "$library" "$staged" && $sudo install -D "$cached" "$library" || return
-    fi
-    $sudo mkdir -p "$folder" && $sudo install "$staged" "$folder/cybermesh" && rm "$staged" && "$folder/cybermesh" --version
+    local staged=$log_dir/staged library=lib/cybermesh/rocksdb.so
+    stage_program "$program" "$staged" || return
+    [ ! -e "$staged/$library" ] || $sudo install -D -m 644 {"$staged","${folder%/bin}"}"/$library" || return
+    $sudo mkdir -p "$folder" && $sudo install "$staged/bin/cybermesh" "$folder/" && rm -r "$staged" && "$folder/cybermesh" --version
 }
 
 [ -n "${BINARIES:-}" ] || announce "${profile/#dev/debug}/cybermesh" "$([ "$profile" = dev ] && echo 9 || echo 20)"

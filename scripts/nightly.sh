@@ -23,6 +23,9 @@ runs=(
     openapi
     console
     forward
+    packages
+    reproducible
+    chart
     counts
     speed
     bench

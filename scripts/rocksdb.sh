@@ -2,7 +2,7 @@
 #
 # Compiling RocksDB takes up to half an hour, and Maven Central has the same version inside the jar of its Java client. setup.sh writes
 # `.cargo/rocksdb.toml`, which .cargo/config.toml includes, so every build in this clone links that library. `ROCKSDB_COMPILE=1` compiles
-# RocksDB into the program instead, for a program that is distributed without the image.
+# RocksDB into the program instead.
 
 rocksdb_version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/.*+\(.*\)"$/\1/p;}' Cargo.lock)
 rocksdb_dir=$CYBERMESH_CACHE/rocksdb-$rocksdb_version

@@ -2,7 +2,7 @@
 """`sbom.py PROGRAM [--features aws]` prints the image's bill of materials as CycloneDX.
 
 The list contains the crates of the shipped program, with the hashes of Cargo.lock. The list also contains the system
-libraries that the program loads, and the CA certificates, with their Debian packages if known.
+libraries that the program loads, `nft` with its libraries, and the CA certificates, with their Debian packages if known.
 """
 
 import json
@@ -13,6 +13,8 @@ import subprocess
 import sys
 import tomllib
 from urllib.parse import quote
+
+NFT = "/usr/sbin/nft"
 
 
 def said(*command: str) -> str:
@@ -41,7 +43,7 @@ def crates(features: list[str]) -> list[dict]:
 
 def libraries(program: str) -> list[dict]:
     found = {}
-    for path in re.findall(r"/\S+", said("ldd", program)):
+    for path in re.findall(r"/\S+", said("ldd", program) + said("ldd", NFT) + NFT):
         package = package_of(path)
         if package:
             name, version = package

@@ -4,6 +4,9 @@
 #   setup.sh           everything that `make test` and `make check` need
 #   setup.sh program   only the tools that compile the program
 #   setup.sh install   as `program`, and patchelf, which points the installed program to its copy of RocksDB
+#   setup.sh release   as `install`, and the tools that make the packages, the image and the wheel
+#   setup.sh packages  as `release`, and the tools that test them
+#   setup.sh chart     everything, and the tools that validate the Helm chart and run its pods
 #   setup.sh broker    everything, and Maven with Java, which fetch and run Apache Kafka
 #   setup.sh browser   everything, and Chromium, a font, Node.js and the npm packages that test the console
 #   setup.sh forward   as `broker`, and Redis, PostgreSQL, rsyslog and the Python packages that test the forwarder
@@ -22,7 +25,7 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/rocksdb.sh
 need=${1:-} all=true
-case $need in program | install) all=false ;; esac
+case $need in program | install | release | packages) all=false ;; esac
 
 log=$CYBERMESH_CACHE/setup.log
 kit_pins=deploy/kits/python/pyproject.toml test_pins=scripts/requirements.txt
@@ -70,7 +73,14 @@ missing_packages() {
         have mvn || echo maven
     fi
     [ -n "$(rust_version)" ] || have curl || echo curl
-    if [ "$need" = install ] && rocksdb_published >/dev/null; then have patchelf || echo patchelf; fi
+    case $need in install | release | packages | chart | hosts) ! rocksdb_published >/dev/null || have patchelf || echo patchelf ;; esac
+    case $need in release | packages)
+        for tool in git fakeroot; do have "$tool" || echo "$tool"; done
+        any_file /usr/sbin/nft || echo nftables
+        have dpkg-shlibdeps || echo dpkg-dev
+        python3 -m pip --version >/dev/null 2>&1 || echo python3-pip ;;
+    esac
+    [ "$need" != packages ] || for tool in lintian mmdebstrap skopeo; do have "$tool" || echo "$tool"; done
     "$all" || return 0
     have git || echo git
     have age || echo age
@@ -82,12 +92,16 @@ missing_packages() {
         have initdb || any_file /usr/lib/postgresql/*/bin/initdb || echo postgresql
         any_file /usr/lib/*/rsyslog/imkafka.so /usr/lib*/rsyslog/imkafka.so || echo rsyslog-kafka
     fi
+    if [ "$need" = chart ]; then
+        have curl || echo curl
+        any_file /usr/share/doc/busybox-static || echo busybox-static
+    fi
     if [ "$need" = guides ]; then
         have curl || echo curl
         have jq || echo jq
         have ping || echo iputils-ping
     fi
-    if case $need in hosts | enforce | detectors | guides) [ "$(uname)" = Linux ] ;; *) false ;; esac; then
+    if case $need in hosts | enforce | detectors | guides | chart) [ "$(uname)" = Linux ] ;; *) false ;; esac; then
         have ip || any_file /usr/sbin/ip /sbin/ip || echo iproute2
         have nft || any_file /usr/sbin/nft /sbin/nft || echo nftables
         [ "$need" != hosts ] || have vde_switch || echo vde-switch
@@ -244,6 +258,7 @@ get_rocksdb
 ! "$all" || make_venv "$VENV" "$test_pins"
 [ "$need" != forward ] || make_venv "$FORWARD_VENV" "$forward_pins"
 [ "$need" != openapi ] || make_venv "$OPENAPI_VENV" tests/openapi/requirements.txt
+[ "$need" != chart ] || make_venv "$CHART_VENV" tests/chart/requirements.txt
 [ "$need" != browser ] || get_npm_packages
 [ "$need" != enforce ] || unpack enforcers
 [ "$need" != detectors ] || unpack detectors

@@ -28,7 +28,7 @@ begin() {
     sh scripts/setup.sh "${2:-}" || { echo "result: fail $target: setup did not finish"; exit 1; }
     claim || { echo "result: fail $target: the target directory is taken"; exit 1; }
     case $target in
-        sim | faults | model | costs | counts | crash | effects | mutants | mutate | fuzz | sizes | differential | nightly) ;;
+        sim | faults | model | costs | counts | crash | effects | mutants | mutate | fuzz | sizes | differential | nightly | reproducible) ;;
         # A changed verifier takes too long to build for every edit.
         quick) [ -e "$CARGO_TARGET_DIR/console/verifier.wasm" ] || build_verifier ;;
         # These targets compile the program even if BINARIES is set.

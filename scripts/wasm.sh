@@ -21,20 +21,9 @@ if [ "$(cat "$build/.owner" 2>/dev/null)" != "$me" ]; then
     echo "$me" >"$build/.owner"
 fi
 
-# Panic messages contain source paths. The last matching prefix wins, and these variables would replace the flags.
+# These variables would replace the flags.
 unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS
-remap() { printf "'''--remap-path-prefix=%s=%s''', " "$1" "$2"; }
-cargo_home=${CARGO_HOME:-$HOME/.cargo}
-# The folder of a registry is named after its mirror. On a new machine, only a download creates it.
-cargo tree --quiet $LOCKED --package cybermesh-wasm --target $target >/dev/null
-flags=$(
-    remap "$clone" /cybermesh
-    remap "$cargo_home" /cargo
-    for registry in "$cargo_home"/registry/src/*; do remap "$registry" /cargo/registry; done
-    # With rust-src installed, rustc would name the local copy of the standard library.
-    remap "$(rustc --print sysroot)/lib/rustlib/src/rust" "/rustc/$(rustc -vV | sed -n 's/^commit-hash: //p')"
-    remap "$build" /build
-)
+flags=$(sh scripts/remap.sh "$build" $LOCKED --package cybermesh-wasm --target $target)
 # cargo optimises across crates only if it builds no rlib. The linker pads addresses unless it compresses them.
 # Vector instructions make copies shorter.
 cargo rustc --quiet $LOCKED --package cybermesh-wasm --crate-type cdylib --profile wasm --target $target \

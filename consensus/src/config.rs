@@ -2,6 +2,8 @@
 
 use core::time::Duration;
 
+use cybermesh_proto::Supported;
+
 /// The factor by which timeouts grow. A fraction avoids floating-point arithmetic.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Growth {
@@ -51,6 +53,8 @@ pub struct Config {
     /// The number of future views for which statements are kept, and of past views for which uncertified
     /// blocks are kept. The default is 16.
     pub views_ahead: u64,
+    /// The protocol versions in whose epochs the node takes part. The default is the range of this program.
+    pub supported: Supported,
 }
 
 impl Default for Config {
@@ -71,6 +75,7 @@ impl Default for Config {
             due_grace: Duration::from_secs(1),
             anchor_lag: 32,
             views_ahead: 16,
+            supported: Supported::by_this_program(),
         }
     }
 }

@@ -107,6 +107,8 @@ pub enum Alarm {
     Uncertified(Height),
     /// More than f validators attested a different result at this height.
     Contradicted(Height),
+    /// This validator has attested another result of this height than it has now, and attests no further result.
+    Abstains(Height),
 }
 
 /// The reason why the node must stop.
@@ -114,7 +116,7 @@ pub enum Alarm {
 pub enum Halt {
     /// A write, a sync or the signer failed.
     Failed(crate::input::Failure),
-    /// This node's result differs from the certified result. The node must stop voting and serving.
+    /// This node's result differs from the certified result. The node must not vote or execute any more.
     Diverged {
         /// The height at which the results differ.
         height: Height,
@@ -123,14 +125,12 @@ pub enum Halt {
         /// The certified result.
         certified: DecisionHash,
     },
-    /// A new execution of a block differs from the result that this node has attested.
-    ResultChanged {
-        /// The height of the block.
-        height: Height,
-        /// The new result.
-        own: DecisionHash,
-        /// The attested result.
-        attested: DecisionHash,
+    /// The node has entered an epoch whose protocol version it does not support, and neither signs nor executes. The
+    /// node may hold the only certificate of the previous epoch's end. The driver should therefore keep passing
+    /// messages and timers, which the core answers with [`Effect::ServeEpochChange`].
+    UpgradeNeeded {
+        /// The version of the epoch.
+        version: u32,
     },
     /// The core's own state violates a rule.
     Invariant {
@@ -222,6 +222,6 @@ pub enum Effect {
     Misbehaved(ValidatorIndex, Misbehaviour),
     /// Alert the operator.
     Alarm(Alarm),
-    /// Stop the node. The core ignores all further inputs.
+    /// Stop the node. The core ignores all further inputs, except as [`Halt::UpgradeNeeded`] describes.
     Halt(Halt),
 }

@@ -7,6 +7,8 @@
 //!
 //! - **Safety:** two honest cores never decide different blocks at one height, under any network schedule or
 //!   crash, with up to f Byzantine validators.
+//! - **One history:** two certificates never name results of different histories, even if validators change their
+//!   programs, unless operators clear their [`Pledge`]s.
 //! - **Liveness:** the cores decide blocks again once the network heals.
 //! - **Untrusted input:** the core accepts signed messages only as
 //!   [`Verified`](cybermesh_proto::wire::Verified) values, which [`codec`] produces.
@@ -66,12 +68,14 @@
 //! - **R9 time:** a header's timestamp must be after its parent's. A header more than 2 s ahead of the local
 //!   clock is deferred, not refused, unless it is one µs after its parent. On arrival, a header must not be
 //!   older than 2 s or the current view timeout, whichever is longer.
-//! - **R10 epochs:** an epoch ends at the first block whose result names another validator set, and later
-//!   blocks are void. A node enters the next epoch in one write of the record, once that result and its
-//!   certificate are on disk.
-//! - **R11 evidence:** two different statements by one author for one slot are evidence. Different signatures
-//!   over equal content are not. A voter forwards the proposal for which it voted to each validator that voted
-//!   for another block of that view. That validator then holds both proposals as evidence.
+//! - **R10 epochs:** an epoch ends at the first block whose result names another validator set or protocol
+//!   version, and later blocks are void. A node enters the next epoch in one write of the record, once that result
+//!   and its certificate are on disk. In an epoch whose version it does not support, a node only hands out the
+//!   epoch changes.
+//! - **R11 evidence:** two different proposals, votes or timeouts by one author for one slot are evidence. Different
+//!   signatures over equal content are not. Neither are two attestations, because an honest validator corrects its
+//!   result after a bad build. A voter forwards the proposal for which it voted to each validator that
+//!   voted for another block of that view. That validator then holds both proposals as evidence.
 //! - **R12 leaders:** the leader is a function of the chain being extended. The rotation leaves out
 //!   validators that are in [`Quarantine`] or missed their turns.
 //! - **R13 idling:** a long view timer always runs, and a short timer runs only while work is pending. A leader
@@ -92,16 +96,21 @@
 //! - **R16 catch-up:** a node answers an outdated message with newer certificates, and requests certificates
 //!   from a peer that is ahead. A node needs a snapshot if f+1 validators have pruned its next block, and no other
 //!   peer serves the chain fast enough.
-//! - **R17 attest:** a validator attests every block that it has decided, unless a certificate covers the block.
-//!   When no decided block waits, a validator executes the next block on the way to its newest QC. The
-//!   validator attests that early result only while it may vote, and only if it has timed out neither the
+//! - **R17 attest:** a validator attests every block that it has decided, unless a certificate covers the block
+//!   or R18 forbids it. When no decided block waits, a validator executes the next block on the way to its newest
+//!   QC. The validator attests that early result only while it may vote, and only if it has timed out neither the
 //!   block's view nor a later one. An attestation names its block's view, and raises the lock to that view. An
 //!   early result has no other effect. A validator attests nothing of an epoch older than its record.
+//! - **R18 one history:** the record's **pledge** names the highest results that the validator has attested. The
+//!   validator attests only while its own results agree with the pledge, or once it has a certificate of its own
+//!   result at or above the pledged heights. Otherwise the validator **abstains**, and still votes. A result is
+//!   **contradicted** while more than f validators have attested only other results of its block. A leader with a
+//!   contradicted result orders no payload, and proposes at the idle pace. A quorum for another result halts the node.
 //!
-//! `invariants.rs` proves the safety of R2 to R7 and R17, and the time bound of R9. `core/signer_recovery.rs` proves
-//! that the fence of R15 is high enough. `core/start.rs` shows that a start from a snapshot is safe, and
-//! `core/pruned.rs` that f peers can neither force nor prevent one. `core/gossip.rs` carries the messages of these
-//! rules across missing links.
+//! `invariants.rs` proves the safety of R2 to R7 and R17, and the time bound of R9. `pledge.rs` proves R18, and
+//! `core/signer_recovery.rs` that the fence of R15 is high enough. `core/start.rs` shows that a start from a snapshot is
+//! safe, and `core/pruned.rs` that f peers can neither force nor prevent one. `core/gossip.rs` carries the messages of
+//! these rules across missing links.
 //!
 //! # Driving the core
 //!
@@ -231,6 +240,7 @@ mod input;
 mod invariants;
 mod pace;
 mod pacemaker;
+mod pledge;
 pub mod record;
 pub mod retention;
 mod rotation;
@@ -243,5 +253,6 @@ pub use core::{CollectionSizes, Core, GossipLimiter, Start, StoredRecord};
 pub use effect::{Alarm, Build, Effect, Halt, Misbehaviour, Outbound, Recipient, ToSign};
 pub use input::{Execution, Failure, Input, Message, Peer, SignedStatement, Timer};
 pub use pace::Load;
+pub use pledge::Pledge;
 pub use record::{Generation, RecordState, SafetyRecord};
 pub use rotation::Quarantine;

@@ -35,6 +35,8 @@ use cybermesh_proto::{ChainId, Epoch, Refusal, View};
 use serde::{Deserialize, Serialize};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use crate::pledge::Pledge;
+
 /// The sequence number of a write of the safety record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -98,11 +100,14 @@ pub struct SafetyRecord {
     /// The fence: m + 1 after a recovery whose highest reported view was m, and otherwise 0. The record
     /// covers all statements at or below this view.
     pub fence: View,
+    /// The results for which this epoch's attestations vouch (R18). Only an operator's rollback clears the pledge
+    /// within an epoch.
+    pub pledge: Option<Pledge>,
 }
 
 impl SafetyRecord {
     /// The format this code writes and reads.
-    pub const VERSION: u16 = 2;
+    pub const VERSION: u16 = 3;
 
     /// The record of a node that has signed nothing in this epoch.
     #[must_use]
@@ -124,6 +129,7 @@ impl SafetyRecord {
             last_attestation: None,
             state: RecordState::Intact,
             fence: View::ZERO,
+            pledge: None,
         }
     }
 }

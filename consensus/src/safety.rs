@@ -24,6 +24,7 @@ use cybermesh_proto::{Epoch, Height, View};
 use crate::effect::{Effect, ToSign};
 use crate::input::SignedStatement;
 use crate::invariants;
+use crate::pledge::Pledge;
 use crate::record::{Generation, RecordState, SafetyRecord};
 
 /// A statement that may be sent once its record is on disk.
@@ -157,14 +158,19 @@ impl Safety {
         Some(sign(ToSign::Timeout(statement)))
     }
 
-    /// R17: locks on the attested block, and requests the signature. The caller has checked
-    /// [`invariants::may_attest`] in the same step.
-    pub(crate) fn attest(&mut self, statement: AttestationStatement) -> Effect {
+    /// R17, R18: locks on the attested block, adds `vouched` to the pledge, and requests the signature, unless the
+    /// pledge is full. The caller has checked both rules in the same step.
+    pub(crate) fn attest(&mut self, statement: AttestationStatement, vouched: Pledge) -> Option<Effect> {
+        // R18
+        self.record.pledge = Some(match &self.record.pledge {
+            Some(pledge) => pledge.with(vouched)?,
+            None => vouched,
+        });
         reached(17);
         // R17
         self.record.lock_view = self.record.lock_view.max(statement.view);
         self.attestations.push(statement.clone());
-        sign(ToSign::Attestation(statement))
+        Some(sign(ToSign::Attestation(statement)))
     }
 
     /// Returns whether this attestation waits for the signer or the disk.
@@ -181,11 +187,13 @@ impl Safety {
         );
     }
 
-    /// Releases the last attestation again after the requested write, if it is of this epoch and uncertified.
+    /// Releases the last attestation again after the requested write, if it is of this epoch, uncertified and
+    /// pledged. A rollback has withdrawn an attestation that the pledge does not name.
     pub(crate) fn repeat_attestation(&mut self, epoch: Epoch, certified: Height) {
         if let Some(last) = &self.record.last_attestation
             && last.statement.epoch == epoch
             && last.statement.height > certified
+            && self.record.pledge.as_ref().is_some_and(|pledge| pledge.names(last.statement.decision))
         {
             self.waiting.push((self.record.generation, Released::Attestation(last.clone())));
         }
@@ -214,7 +222,7 @@ impl Safety {
             SignedStatement::Attestation(attestation) => {
                 let asked = self.attestations.iter().position(|asked| *asked == attestation.statement)?;
                 let view = self.attestations.remove(asked).view;
-                if self.record.last_attestation.as_ref().is_none_or(|last| last.statement.view < view) {
+                if self.record.last_attestation.as_ref().is_none_or(|last| last.statement.view <= view) {
                     self.record.last_attestation = Some(attestation.clone());
                 }
                 Released::Attestation(attestation)

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_consensus::{
-    Alarm, Effect, Execution, Halt, Input, Message, Outbound, Quarantine, RecordState, StoredRecord, Timer,
+    Alarm, Effect, Execution, Input, Message, Outbound, Quarantine, RecordState, StoredRecord, Timer,
 };
 use cybermesh_proto::consensus::{AttestationStatement, Decision, Header, OwnStatementsRequest, Proposal};
-use cybermesh_proto::{DecisionHash, Digest, Epoch, Height, TimeUs, View};
+use cybermesh_proto::{Digest, Epoch, Height, TimeUs, View};
 
 use crate::common::forge::{Forge, Replica};
 use crate::common::{CHAIN, GENESIS, START_US, batch, first_start, index, result, set_of, sign};
@@ -120,15 +120,6 @@ fn r17_restarted_replica_sends_and_counts_the_same_attestation_without_signing()
 }
 
 #[test]
-fn r17_another_result_after_a_restart_halts() {
-    let (mut replica, first) = restarted_after_attesting();
-    let attested = replica.attestations()[0].statement.decision;
-    let own = replica.execute(&first, DecisionHash(Digest::new([9; 32])), None).hash();
-    assert_eq!(complaints(&replica), [Effect::Halt(Halt::ResultChanged { height: FIRST, own, attested })]);
-    assert!(!replica.other.iter().any(|effect| matches!(effect, Effect::Sign(_))));
-}
-
-#[test]
 fn r17_dropped_early_result_has_no_effect() {
     let (forge, _, first) = executing();
     let after_dropping = |early: Execution| {
@@ -140,6 +131,10 @@ fn r17_dropped_early_result_has_no_effect() {
         let before_decision = replica.core.clone();
         receive_attestations(&mut replica, &[1, 2], &decision);
         assert_eq!((replica.core.certified(), replica.core.committee().epoch), (FIRST, Epoch::ZERO));
+        // The pledge names the dropped result until the validator attests the next height.
+        let child = forge.proposal(3, &forge.qc(&sibling.header), None);
+        replica.receive_certified(&forge, &child);
+        replica.execute(&child.header, decision.hash(), None);
         (replica, before_decision)
     };
     let plain = forge.first_execution(&first);

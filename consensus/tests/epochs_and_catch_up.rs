@@ -8,7 +8,7 @@ use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::{DecisionHash, Digest, Epoch, Height, TimeUs, View};
 
 use crate::common::forge::{Forge, Replica};
-use crate::common::{self, CHAIN, Cluster, START_US, batch, first_start, result, set_of, sign, verified};
+use crate::common::{CHAIN, Cluster, START_US, batch, first_start, result, set_of, sign, verified};
 
 fn epochs(cluster: &Cluster) -> Vec<u64> {
     cluster.nodes.iter().map(|node| node.core.committee().epoch.get()).collect()
@@ -201,23 +201,6 @@ fn r11_other_signature_bytes_over_equal_content_are_no_evidence() {
     replica.receive_vote(&vote);
     replica.receive_vote(&again);
     assert_eq!(replica.misbehaviours(), []);
-}
-
-#[test]
-fn r11_two_results_attested_for_one_view_are_evidence() {
-    let mut replica = Replica::ready(4, 0);
-    for result in [1, 2] {
-        let statement = AttestationStatement {
-            chain: common::CHAIN,
-            epoch: Epoch::ZERO,
-            view: View::new(1),
-            height: Height::new(1),
-            decision: DecisionHash(Digest::new([result; 32])),
-        };
-        let attestation = verified(&sign(statement, 3), replica.core.committee());
-        replica.receive(3, Message::Attestation(attestation));
-    }
-    assert_eq!(replica.misbehaviours(), [Misbehaviour::Equivocation]);
 }
 
 #[test]

@@ -29,6 +29,34 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
             exp_annotations: {summary: "node-1: the node will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
+  - name: a wrong or old build raises critical alerts until it is replaced
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_engine_contradicted_height{node="node-1"}', values: 0 24 0}
+      - {series: 'cybermesh_engine_abstaining_height{node="node-1"}', values: 0 24 0}
+      - {series: 'cybermesh_engine_upgrade_needed{node="node-1"}', values: 0 1 0}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: ResultContradicted, exp_alerts: []}
+      - eval_time: 1m
+        alertname: ResultContradicted
+        exp_alerts:
+          - exp_labels: {severity: critical, node: node-1}
+            exp_annotations: {summary: "node-1: other validators contradict the node's result at height 24", runbook: docs/operating/runbooks.md#resultcontradicted}
+      - {eval_time: 2m, alertname: ResultContradicted, exp_alerts: []}
+      - {eval_time: 0m, alertname: ValidatorAbstains, exp_alerts: []}
+      - eval_time: 1m
+        alertname: ValidatorAbstains
+        exp_alerts:
+          - exp_labels: {severity: critical, node: node-1}
+            exp_annotations: {summary: "node-1: the node has attested another result, and abstains from height 24 on", runbook: docs/operating/runbooks.md#validatorabstains}
+      - {eval_time: 2m, alertname: ValidatorAbstains, exp_alerts: []}
+      - {eval_time: 0m, alertname: UpgradeNeeded, exp_alerts: []}
+      - eval_time: 1m
+        alertname: UpgradeNeeded
+        exp_alerts:
+          - exp_labels: {severity: critical, node: node-1}
+            exp_annotations: {summary: "node-1: upgrade needed: the chain is too new for the program", runbook: docs/operating/runbooks.md#upgradeneeded}
+      - {eval_time: 2m, alertname: UpgradeNeeded, exp_alerts: []}
   - name: two missed backups raise a warning, and the next backup of any machine ends it
     interval: 5m
     input_series:

@@ -129,6 +129,21 @@ groups:
         for: 0s
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.node }}: the node raised an alarm; count in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#nodealarm}
+      - alert: ResultContradicted
+        expr: cybermesh_engine_contradicted_height > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: other validators contradict the node's result at height {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#resultcontradicted}
+      - alert: ValidatorAbstains
+        expr: cybermesh_engine_abstaining_height > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the node has attested another result, and abstains from height {{ $value | printf `%.0f` }} on", runbook: docs/operating/runbooks.md#validatorabstains}
+      - alert: UpgradeNeeded
+        expr: cybermesh_engine_upgrade_needed >= 1
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: upgrade needed: the chain is too new for the program", runbook: docs/operating/runbooks.md#upgradeneeded}
       - alert: ValidatorMisbehaves
         expr: increase(cybermesh_engine_misbehaved_total[5m]) > 0
         for: 0s

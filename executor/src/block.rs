@@ -16,7 +16,7 @@ use crate::chain::Chain;
 use crate::context::BlockContext;
 pub use crate::decoded::{DecodedBatch, DecodedItem};
 use crate::history::ChangedRule;
-use crate::rows::{LogRow, Logs, RecentRoots, Space, keys};
+use crate::rows::{EpochRow, LogRow, Logs, RecentRoots, Space, keys};
 use crate::secret::{Purpose, Secret};
 use crate::transaction::{self, Outcome};
 use crate::tree::TreeView;
@@ -45,7 +45,8 @@ impl Parent {
 /// Executes a block on `store`, which must contain the state after `parent`. See the
 /// [example](crate#example).
 ///
-/// The call fails if the store cannot be read, or if the height, epoch or state root does not match.
+/// The call fails if the store cannot be read, if the height, epoch or state root does not match, or if
+/// the program does not support the protocol version of the epoch.
 pub fn apply(
     store: &dyn TreeView,
     chain: &Chain,
@@ -86,7 +87,8 @@ pub fn apply(
         outbox: executed.outbox,
         validator_set_hash: executed.set_hash,
         next_validator_set_hash: executed.next.as_ref().map_or(executed.set_hash, ValidatorSet::hash),
-        protocol_version: chain.protocol_version,
+        protocol_version: executed.protocol,
+        next_protocol_version: executed.next_protocol,
     };
     Ok(Applied {
         decision,
@@ -150,21 +152,18 @@ pub fn outlook(
     header: &Header,
 ) -> Result<Outlook, ViewError> {
     let mut ctx = BlockContext::new(chain, signatures, view, header)?;
-    let set = current_set(&mut ctx)?;
-    look_ahead(&mut ctx, &set)
+    let present = members::present(&mut ctx)?;
+    Ok(look_ahead(&mut ctx, &present)?.0)
 }
 
-fn look_ahead(ctx: &mut BlockContext<'_>, set: &ValidatorSet) -> Result<Outlook, ViewError> {
-    let next = members::next_set(ctx, set)?;
-    let quarantines = members::prune_and_list_quarantines(ctx, next.as_ref().unwrap_or(set))?;
+/// Returns the outlook, and the protocol version of the next block.
+fn look_ahead(ctx: &mut BlockContext<'_>, present: &EpochRow) -> Result<(Outlook, u32), ViewError> {
+    let next = members::next_epoch(ctx, present)?;
+    let after = next.as_ref().unwrap_or(present);
+    let protocol = after.protocol;
+    let quarantines = members::prune_and_list_quarantines(ctx, &after.set)?;
     let due = earliest([due::next(ctx)?, policy_change::next_due(ctx)?, reachability::next_due(ctx)?]);
-    Ok(Outlook { next, quarantines, due })
-}
-
-fn current_set(ctx: &mut BlockContext<'_>) -> Result<ValidatorSet, ViewError> {
-    let epoch = ctx.epoch;
-    let set = members::set_of(ctx, epoch)?.map(|row| row.set);
-    set.ok_or_else(|| ViewError::Fault(format!("the state has no validators of epoch {epoch}")))
+    Ok((Outlook { next: next.map(|row| row.set), quarantines, due }, protocol))
 }
 
 /// The result of a block before the Merkle tree is updated.
@@ -175,6 +174,8 @@ struct Executed {
     replaced: Replaced,
     next: Option<ValidatorSet>,
     set_hash: Digest,
+    protocol: u32,
+    next_protocol: u32,
     history_root: Digest,
     tx: LogState,
     audit_log: LogState,
@@ -265,14 +266,16 @@ fn finish(
     };
     let numbered = outbound::number_leaves(&mut ctx, parent.decision, &event_at)?;
 
-    let set = current_set(&mut ctx)?;
-    let Outlook { next, quarantines, due } = look_ahead(&mut ctx, &set)?;
+    let present = members::present(&mut ctx)?;
+    let (Outlook { next, quarantines, due }, next_protocol) = look_ahead(&mut ctx, &present)?;
     let (writes, replaced) = ctx.state.writes(ctx.chain.threads);
     Ok(Executed {
         items,
         changed_rules: ctx.changed_rules,
         next,
-        set_hash: set.hash(),
+        set_hash: present.set.hash(),
+        protocol: present.protocol,
+        next_protocol,
         history_root: history.root(),
         tx: transaction::tree_of(ctx.chain.threads, outcomes),
         audit_log: log_state(&audit),

@@ -3,7 +3,7 @@
 pub use cybermesh_proto::genesis::{COMMITS, EPOCHS, TOPICS};
 use cybermesh_proto::genesis::{Limits, TrustedGenesis};
 use cybermesh_proto::keys::Scheme;
-use cybermesh_proto::{ChainId, DecisionHash, Digest, PROTOCOL_VERSION, TimeUs};
+use cybermesh_proto::{ChainId, DecisionHash, Digest, Supported, TimeUs};
 
 use crate::protected::Protected;
 
@@ -21,8 +21,8 @@ pub struct Chain {
     pub scheme: Scheme,
     /// The size and lag limits.
     pub limits: Limits,
-    /// The version of the execution rules.
-    pub protocol_version: u32,
+    /// The protocol versions that this executor accepts. No result depends on them.
+    pub supported: Supported,
     /// The time of the genesis.
     pub time_us: TimeUs,
     partitions: Vec<u32>,
@@ -40,7 +40,7 @@ impl Chain {
             network: genesis.network.as_str().to_owned(),
             scheme: genesis.scheme,
             limits: genesis.limits,
-            protocol_version: genesis.protocol_version,
+            supported: Supported::by_this_program(),
             time_us: genesis.time_us,
             partitions: genesis.topics.iter().map(|topic| topic.partitions).collect(),
             protected: Protected::new(&genesis.protected),
@@ -54,6 +54,12 @@ impl Chain {
         Self { threads, ..self }
     }
 
+    /// Replaces the range of this program, so that one simulation can have programs of several releases.
+    #[must_use]
+    pub fn with_supported(self, supported: Supported) -> Self {
+        Self { supported, ..self }
+    }
+
     /// Returns constants for a [replay](crate::replay) without a chain, which protect only what every chain protects.
     #[must_use]
     pub fn without_genesis() -> Self {
@@ -62,7 +68,7 @@ impl Chain {
             network: String::new(),
             scheme: Scheme::Hybrid,
             limits: Limits::default(),
-            protocol_version: PROTOCOL_VERSION,
+            supported: Supported::by_this_program(),
             time_us: TimeUs::ZERO,
             partitions: vec![1; TOPICS.len()],
             protected: Protected::new(&[]),

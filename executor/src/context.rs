@@ -13,8 +13,9 @@ use cybermesh_proto::consensus::Header;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Text;
-use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, TimeUs};
+use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, Protocol, TimeUs};
 use smallvec::SmallVec;
 
 use crate::chain::{Chain, Topic};
@@ -23,7 +24,7 @@ use crate::history::ChangedRule;
 use crate::in_force::InForce;
 use crate::parameters::Parameters;
 use crate::rows::keys;
-use crate::rows::{Administrators, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms};
+use crate::rows::{Administrators, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms};
 use crate::secret::{Purpose, Secret};
 use crate::state::State;
 use crate::subject::Subject;
@@ -91,6 +92,8 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) signatures: &'a dyn SignatureCheck,
     pub(crate) state: State<'a>,
     pub(crate) epoch: Epoch,
+    /// The rules and limits of the block's epoch.
+    pub(crate) protocol: &'static Protocol,
     pub(crate) height: Height,
     pub(crate) anchor: Height,
     pub(crate) time_us: TimeUs,
@@ -132,17 +135,20 @@ impl<'a> BlockContext<'a> {
         view: &'a dyn View,
         header: &Header,
     ) -> Result<Self, ViewError> {
+        let mut state = State::new(view);
+        let protocol = protocol_of(&mut state, chain, header.epoch)?;
         Ok(Self {
             epoch: header.epoch,
+            protocol,
             height: header.height,
             anchor: header.anchor_height,
             time_us: header.time_us,
             now_ms: header.time_us.get() / 1000,
-            ..Self::of_state(chain, signatures, State::new(view))?
+            ..Self::of_state(chain, signatures, state)?
         })
     }
 
-    /// Creates a context at height 0 and time 0.
+    /// Creates a context at height 0 and time 0, with the newest released rules.
     pub(crate) fn of_state(
         chain: &'a Chain,
         signatures: &'a dyn SignatureCheck,
@@ -155,6 +161,7 @@ impl<'a> BlockContext<'a> {
             signatures,
             state,
             epoch: Epoch::ZERO,
+            protocol: &Protocol::RELEASED,
             height: Height::ZERO,
             anchor: Height::ZERO,
             time_us: TimeUs::ZERO,
@@ -249,6 +256,23 @@ impl<'a> BlockContext<'a> {
         let fresh = self.state.get::<Administrators>(&key)?.cloned();
         fresh.or(found).ok_or_else(|| ViewError::Fault("the state has no administrators".into()))
     }
+}
+
+/// Returns the table of an epoch. The call fails unless the epoch has begun and the program supports its version.
+fn protocol_of(state: &mut State<'_>, chain: &Chain, epoch: Epoch) -> Result<&'static Protocol, ViewError> {
+    let version = state.get::<EpochRow>(&keys::epoch(epoch))?.ok_or_else(|| not_current(epoch))?.protocol;
+    let supported = chain.supported;
+    match Protocol::of(if planted(Fault::RuleFromBuild) { supported.max } else { version }) {
+        Some(table) if supported.contains(version) => Ok(table),
+        _ => Err(ViewError::Fault(format!(
+            "epoch {epoch} has protocol version {version}, but this program supports {supported}"
+        ))),
+    }
+}
+
+/// Returns the fault for a block whose epoch has not begun, or is over.
+pub(crate) fn not_current(epoch: Epoch) -> ViewError {
+    ViewError::Fault(format!("the block's epoch {epoch} is not the current epoch of the state"))
 }
 
 /// Returns the administrators in force after `height`.

@@ -6,15 +6,12 @@ use crate::rows::{Due, Origin, Proposal, RuleRow, Space, keys};
 use crate::view::ViewError;
 use crate::{finding, proposal, rule};
 
-/// The maximum number of entries that one block handles, so that a mass expiry cannot delay the block.
-const EXPIRIES_MAX: usize = 4096;
-
 /// Handles the due entries after `ctx.settled_ms`, oldest first.
 pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let settled = ctx.settled_ms;
     let mut from = keys::due_from(settled.saturating_add(1));
     let below = keys::due_from(ctx.now_ms.saturating_add(1));
-    for _ in 0..EXPIRIES_MAX {
+    for _ in 0..ctx.protocol.expiries_max {
         let Some(key) = ctx.state.first::<Due>((&from, &below))? else {
             ctx.settled_ms = settled.max(ctx.now_ms);
             return Ok(());

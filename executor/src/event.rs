@@ -203,7 +203,8 @@ pub(crate) fn apply_effect(
     if planted(Fault::ReducerPanics) && event.r#type == "Planted.Panic.v1" {
         planted_panic();
     }
-    let late = ctx.now_ms.saturating_sub(event.created_at_ms) > ctx.parameters.max_age_ms;
+    let age_max_ms = ctx.parameters.max_age_ms.min(ctx.protocol.late_after_ms_max);
+    let late = ctx.now_ms.saturating_sub(event.created_at_ms) > age_max_ms;
     Ok((if code == Code::EventApplied && late { Code::EventAppliedLate } else { code }, None))
 }
 

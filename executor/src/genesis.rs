@@ -77,7 +77,7 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
     state.put(keys::administrators(first), Administrators { threshold, keys: list })?;
     let parts: Vec<_> = genesis.validators.iter().flat_map(registry::parts_of_validator).collect();
     registry::reserve_parts(&mut state, first, &parts)?;
-    let row = EpochRow { root: first, set: genesis.validators.clone() };
+    let row = EpochRow { root: first, set: genesis.validators.clone(), protocol: genesis.protocol_version };
     state.put(keys::epoch(cybermesh_proto::Epoch::ZERO), row)?;
     for key in genesis.registry.iter() {
         registry::put(&mut state, first, candidate(key))?;

@@ -20,16 +20,6 @@ use crate::rows::{KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms,
 use crate::view::ViewError;
 use crate::{access, agent, members, policy_change, reader};
 
-/// The longest validity of a transaction, in heights. The state stores the transaction's id for that long to
-/// detect replays.
-pub const VALID_MAX: u64 = 1_000_000;
-
-/// The longest overlap of a key with its successor, in heights.
-const OVERLAP_MAX: u64 = 10_000_000;
-
-/// The maximum number of expired transaction ids that one block deletes.
-const PRUNED_MAX: usize = 64;
-
 /// Applies a transaction.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> ItemResult {
     let transaction = signed.transaction();
@@ -48,7 +38,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
     // The outcome is final from here on: a refused transaction must not succeed when it is replayed on a
     // later state.
     ctx.state.put(seen, SeenTransaction { height: ctx.height })?;
-    if until > height.saturating_add(VALID_MAX) {
+    if until > height.saturating_add(ctx.protocol.valid_heights_max) {
         return Ok(Code::GovernanceExpired);
     }
     let (action, refused) = apply_action(ctx, signed)?;
@@ -79,7 +69,7 @@ fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<b
 /// Deletes the ids of expired transactions and the offenses of lapsed epochs.
 pub(crate) fn prune(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let (mut from, below) = keys::below(Space::Seen, Some(ctx.height.get()));
-    for _ in 0..PRUNED_MAX {
+    for _ in 0..ctx.protocol.pruned_max {
         let Some(key) = ctx.state.first::<SeenTransaction>((&from, &below))? else { break };
         from = keys::successor(&key);
         ctx.state.delete::<SeenTransaction>(key)?;
@@ -115,6 +105,7 @@ fn apply_action(
             ("set_policy", policy_change::set(ctx, change, signed.id(), &transaction.reason)?)
         }
         Some(Action::SetReader(change)) => ("set_reader", reader::set(ctx, change)?),
+        Some(Action::Upgrade(upgrade)) => ("upgrade", members::upgrade(ctx, *upgrade)?),
         // The decoder refuses a transaction without an action.
         None => ("none", Some(Code::ExecutorFault)),
     })
@@ -140,6 +131,7 @@ fn audited_changes<'a>(
             decode_canonical(&change.policy).map(|policy: Policy| (action, policy.id.to_string())),
         ),
         Some(Action::SetReader(reader)) => vec![(action, format!("{}/{}", reader.tenant, reader.name))],
+        Some(Action::Upgrade(upgrade)) => vec![(action, upgrade.version.to_string())],
         _ => vec![(action, String::new())],
     }
 }
@@ -190,7 +182,7 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
         return Ok(Some(code));
     }
     registry::inherit_conduct(ctx, ProducerId { tenant: old.tenant.as_str(), kid }, &new)?;
-    end(ctx, &key.kid, key.overlap_heights.min(OVERLAP_MAX))
+    end(ctx, &key.kid, key.overlap_heights.min(ctx.protocol.overlap_heights_max))
 }
 
 /// Ends a key `after` heights from now, unless the key already ends earlier.

@@ -1,4 +1,5 @@
-//! Records the reports of validators about their own audit logs. See `docs/reference/governance.md`.
+//! Records the reports of validators about their own audit logs and protocol versions. See
+//! `docs/reference/governance.md`.
 
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, NodeLog};
@@ -22,11 +23,18 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, report: &LogReport) -> ItemResul
     let newest: Reported = ctx.state.get_or_default(&key)?;
     let seq = statement.report_seq.get();
     let is_early = newest.seq != 0 && ctx.now_ms.saturating_sub(newest.at_ms) < LOG_REPORT_INTERVAL_MIN_MS;
-    if seq <= newest.seq || is_early {
+    let supported = statement.supported;
+    if seq <= newest.seq || (is_early && supported == newest.supported) {
         return Ok(Code::ReportStale);
     }
-    ctx.state.put(key, Reported { seq, at_ms: ctx.now_ms })?;
+    if is_early {
+        // A new range counts at once. It adds no audit leaf, so alternating ranges cannot flood the log.
+        ctx.state.put(key, Reported { seq, supported, ..newest })?;
+        return Ok(Code::ReportApplied);
+    }
     let LogState { size, root } = statement.audit_log;
+    let log_size = ctx.protocol.keeps_log_size.then_some(size.get());
+    ctx.state.put(key, Reported { seq, at_ms: ctx.now_ms, supported, log_size })?;
     ctx.audit.push(AuditEntry::NodeLog(NodeLog { validator: author.name, size, root }));
     Ok(Code::ReportApplied)
 }

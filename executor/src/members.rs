@@ -1,16 +1,16 @@
-//! Changes the validators and administrators, and quarantines validators that misbehave.
+//! Changes the validators, the protocol version and the administrators, and quarantines validators that misbehave.
 //!
 //! See `docs/reference/governance.md`, sections 3 to 5.
 
 use cybermesh_proto::audit::{AuditEntry, Isolation};
-use cybermesh_proto::consensus::{Evidence, Validator, ValidatorSet};
+use cybermesh_proto::consensus::{Evidence, Validator, ValidatorSet, quorum};
 use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{Code, Epoch, Height, ValidatorIndex};
 
 use crate::applied::Quarantined;
-use crate::context::{ActionResult, BlockContext, ItemResult};
+use crate::context::{ActionResult, BlockContext, ItemResult, not_current};
 use crate::outbound;
 use crate::registry::{any_in_use, parts_of, parts_of_validator, reserve_parts};
 use crate::rows::{
@@ -26,33 +26,16 @@ const QUARANTINES_MAX: usize = 4096;
 /// windows of 2 × 128 views old.
 pub const LEADERS_LOOK_BACK: u64 = 512;
 
-/// The maximum number of administrator sets within the heights that a batch may refer to.
-pub const ADMINISTRATOR_SETS_MAX: usize = 16;
-
-/// The maximum number of obsolete rows deleted in one call.
-const PRUNED_MAX: usize = 64;
-
-/// The validators of an epoch.
-pub(crate) fn set_of(ctx: &mut BlockContext<'_>, epoch: Epoch) -> Result<Option<EpochRow>, ViewError> {
-    Ok(ctx.state.get::<EpochRow>(&keys::epoch(epoch))?.cloned())
+/// Returns the row of the block's epoch.
+pub(crate) fn present(ctx: &mut BlockContext<'_>) -> Result<EpochRow, ViewError> {
+    Ok(ctx.state.get_required::<EpochRow>(&keys::epoch(ctx.epoch))?.clone())
 }
 
-/// Returns the validator set, including the changes made so far in this block.
-fn newest_set(ctx: &mut BlockContext<'_>) -> Result<ValidatorSet, ViewError> {
-    with_newest_set(ctx, ValidatorSet::clone)
-}
-
-/// Calls `read` on the newest set. Cloning the set for each item would cost more than executing the item.
-fn with_newest_set<T>(
-    ctx: &mut BlockContext<'_>,
-    read: impl FnOnce(&ValidatorSet) -> T,
-) -> Result<T, ViewError> {
+/// Returns the validators and the version, including the changes made so far in this block.
+fn newest<'c>(ctx: &'c mut BlockContext<'_>) -> Result<&'c EpochRow, ViewError> {
     let epoch = ctx.epoch;
     let over = ctx.state.get::<EpochRow>(&keys::epoch(epoch.next()))?.is_some();
-    let newest = if over { epoch.next() } else { epoch };
-    let row = ctx.state.get::<EpochRow>(&keys::epoch(newest))?;
-    row.map(|row| read(&row.set))
-        .ok_or_else(|| ViewError::Fault(format!("the state has no validators of epoch {epoch}")))
+    ctx.state.get_required(&keys::epoch(if over { epoch.next() } else { epoch }))
 }
 
 /// Returns the validator at `index` in this epoch, unless this block has removed it.
@@ -70,26 +53,19 @@ fn member_of(
 ) -> Result<Option<Validator>, ViewError> {
     let row = ctx.state.get::<EpochRow>(&keys::epoch(epoch))?;
     let Some(found) = row.and_then(|row| row.set.get(index).ok()).cloned() else { return Ok(None) };
-    let stays = with_newest_set(ctx, |set| set.iter().any(|one| one.ed25519 == found.ed25519))?;
+    let stays = newest(ctx)?.set.iter().any(|one| one.ed25519 == found.ed25519);
     Ok(stays.then_some(found))
 }
 
-/// Fails unless the block belongs to the state's current epoch.
+/// Fails if the block's epoch is over.
 pub(crate) fn check_epoch(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
-    let begun = ctx.state.get::<EpochRow>(&keys::epoch(ctx.epoch))?.is_some();
     let over = ctx.state.get::<EpochRow>(&keys::epoch(ctx.epoch.next()))?.is_some();
-    if !begun || over {
-        return Err(ViewError::Fault(format!(
-            "the block's epoch {} is not the current epoch of the state",
-            ctx.epoch
-        )));
-    }
-    Ok(())
+    if over { Err(not_current(ctx.epoch)) } else { Ok(()) }
 }
 
 /// Changes the validators; the epoch ends with this block.
 pub(crate) fn change_validators(ctx: &mut BlockContext<'_>, change: &pb::ChangeValidators) -> ActionResult {
-    let set = newest_set(ctx)?;
+    let EpochRow { set, protocol, .. } = newest(ctx)?.clone();
     let leaves = |one: &&Validator| change.remove.iter().any(|name| name == one.name.as_str());
     let (leaving, mut members): (Vec<_>, Vec<_>) = set.iter().partition(leaves);
     let all_known = leaving.len() == change.remove.len();
@@ -101,12 +77,17 @@ pub(crate) fn change_validators(ctx: &mut BlockContext<'_>, change: &pb::ChangeV
     let members = members.into_iter().cloned().collect();
     let safe = ValidatorSet::new(members).filter(|set| set.check(ctx.chain.scheme, ctx.signatures).is_ok());
     let Some(next) = safe else { return Ok(Some(Code::GovernanceSetUnsafe)) };
+    // An upgrade earlier in this block has counted on these validators, and a joining one has reported nothing.
+    let is_upgrading = protocol != present(ctx)?.protocol;
+    if is_upgrading && (!joining.is_empty() || supporters(ctx, &next, protocol)? < quorum(next.n())) {
+        return Ok(Some(Code::GovernanceUpgradeUnsupported));
+    }
     let parts: Vec<_> = joining.iter().flat_map(parts_of_validator).collect();
     if any_in_use(&mut ctx.state, &parts)? {
         return Ok(Some(Code::GovernanceKeyExists));
     }
     reserve_parts(&mut ctx.state, ctx.height, &parts)?;
-    ctx.state.put(keys::epoch(ctx.epoch.next()), EpochRow { root: ctx.height, set: next })?;
+    ctx.state.put(keys::epoch(ctx.epoch.next()), EpochRow { root: ctx.height, set: next, protocol })?;
     for validator in leaving {
         ctx.state.delete::<Reported>(keys::by_validator(Space::Reported, validator))?;
     }
@@ -114,15 +95,42 @@ pub(crate) fn change_validators(ctx: &mut BlockContext<'_>, change: &pb::ChangeV
     Ok(None)
 }
 
-/// Returns the next validator set if this block ends the epoch. Changes that cancel out do not end the epoch,
-/// because a decision signals the end only by naming a different set.
-pub(crate) fn next_set(
+/// Activates a protocol version; the epoch ends with this block. The outcome depends only on the validators' reports,
+/// so a program that lacks the version computes it too.
+pub(crate) fn upgrade(ctx: &mut BlockContext<'_>, upgrade: pb::Upgrade) -> ActionResult {
+    let EpochRow { set, protocol, .. } = newest(ctx)?.clone();
+    if upgrade.version <= protocol {
+        return Ok(Some(Code::GovernanceUpgradeOld));
+    }
+    let needed = if upgrade.force { quorum(set.n()) } else { set.n() };
+    if supporters(ctx, &set, upgrade.version)? < needed {
+        return Ok(Some(Code::GovernanceUpgradeUnsupported));
+    }
+    let next = EpochRow { root: ctx.height, set, protocol: upgrade.version };
+    ctx.state.put(keys::epoch(ctx.epoch.next()), next)?;
+    prune_epochs(ctx)?;
+    Ok(None)
+}
+
+/// Counts the validators that have reported a range with this version.
+fn supporters(ctx: &mut BlockContext<'_>, set: &ValidatorSet, version: u32) -> Result<usize, ViewError> {
+    let mut count = 0_usize;
+    for validator in set.iter() {
+        let reported: Reported = ctx.state.get_or_default(&keys::by_validator(Space::Reported, validator))?;
+        count = count.saturating_add(reported.supported.contains(version).into());
+    }
+    Ok(count)
+}
+
+/// Returns the row of the next epoch if this block ends the present one. Changes that cancel out do not end the epoch,
+/// because a decision signals the end only by naming a different set or version.
+pub(crate) fn next_epoch(
     ctx: &mut BlockContext<'_>,
-    present: &ValidatorSet,
-) -> Result<Option<ValidatorSet>, ViewError> {
+    present: &EpochRow,
+) -> Result<Option<EpochRow>, ViewError> {
     let key = keys::epoch(ctx.epoch.next());
-    let next = ctx.state.get::<EpochRow>(&key)?.map(|row| row.set.clone());
-    if next.as_ref() == Some(present) {
+    let next = ctx.state.get::<EpochRow>(&key)?.cloned();
+    if next.as_ref().is_some_and(|next| next.set == present.set && next.protocol == present.protocol) {
         ctx.state.delete::<EpochRow>(key)?;
         return Ok(None);
     }
@@ -133,7 +141,7 @@ pub(crate) fn next_set(
 fn prune_epochs(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let lag = u64::from(ctx.chain.limits.registry_lag).saturating_mul(4);
     let (mut from, below) = keys::below(Space::Epochs, Some(ctx.epoch.get()));
-    for _ in 0..PRUNED_MAX {
+    for _ in 0..ctx.protocol.pruned_max {
         let Some(key) = ctx.state.first::<EpochRow>((&from, &below))? else { break };
         from = keys::successor(&key);
         let after = ctx.state.first::<EpochRow>((&from, &keys::below(Space::Epochs, None).1))?;
@@ -171,7 +179,7 @@ pub(crate) fn change_administrators(
     }
     let older = administrator_sets(ctx)?;
     let (obsolete, kept) = older.split_at(count_obsolete(ctx, &older));
-    if kept.len() >= ADMINISTRATOR_SETS_MAX {
+    if kept.len() >= ctx.protocol.administrator_sets_max {
         return Ok(Some(Code::GovernanceTooOften));
     }
     obsolete.iter().try_for_each(|key| ctx.state.delete::<Administrators>(key.clone()))?;
@@ -194,7 +202,7 @@ fn all_distinct(key_lists: &[KeyList]) -> bool {
 fn administrator_sets(ctx: &mut BlockContext<'_>) -> Result<Vec<Vec<u8>>, ViewError> {
     let (mut from, below) = keys::below(Space::Administrators, None);
     let mut found = Vec::new();
-    for _ in 0..=ADMINISTRATOR_SETS_MAX {
+    for _ in 0..=ctx.protocol.administrator_sets_max {
         let Some(key) = ctx.state.first::<Administrators>((&from, &below))? else { break };
         from = keys::successor(&key);
         found.push(key);
@@ -265,7 +273,7 @@ pub(crate) fn prune_offenses(ctx: &mut BlockContext<'_>) -> Result<(), ViewError
         return Ok(());
     }
     let (mut from, below) = keys::below(Space::Offenses, Some(ctx.epoch.get()));
-    for _ in 0..PRUNED_MAX {
+    for _ in 0..ctx.protocol.pruned_max {
         let Some(key) = ctx.state.first::<Offense>((&from, &below))? else { break };
         from = keys::successor(&key);
         ctx.state.delete::<Offense>(key)?;

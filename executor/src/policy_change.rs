@@ -13,9 +13,6 @@ use crate::state::State;
 use crate::view::ViewError;
 use crate::{proposal, registry, rule};
 
-/// The number of rules and proposals that one block reviews, so that the review cannot delay the block.
-const REVIEWED_MAX: usize = 1024;
-
 /// Writes the policy of height 0.
 pub(crate) fn put_first(state: &mut State<'_>) -> Result<(), ViewError> {
     let revision = Policies::default().next(Policy::defaults(), Mode::Enabled);
@@ -73,7 +70,7 @@ pub(crate) fn review(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let mut from = review.from.as_slice().to_vec();
     let (_, rules_end) = keys::whole_space(Space::Rules);
     let (proposals, proposals_end) = keys::whole_space(Space::Proposals);
-    for _ in 0..REVIEWED_MAX {
+    for _ in 0..ctx.protocol.reviews_max {
         if let Some(key) = ctx.state.first::<RuleRow>((&from, &rules_end))? {
             let row = ctx.state.get_required::<RuleRow>(&key)?.clone();
             if let Some(why) = obsolete(ctx, &row, Mode::Enabled)? {

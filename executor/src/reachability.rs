@@ -18,8 +18,6 @@ pub const STALE_PERIODS: u64 = 2;
 pub const UNREACHABLE_PERIODS: u64 = 6;
 /// One block advances the clock by at most 30 s.
 const TICK_MS_MAX: u64 = 30_000;
-/// One block handles at most 1,024 deadlines, so that the loss of a fleet cannot delay the block.
-const DEADLINES_MAX: usize = 1024;
 
 /// Returns the most time that one block adds to the clock. A standstill thus uses at most half of an agent's slack.
 fn tick_max(parameters: &Parameters) -> u64 {
@@ -47,7 +45,7 @@ pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let Some(next_ms) = next_ms.filter(|next| *next <= now_ms) else { return Ok(()) };
     let mut from = keys::agent_due(next_ms, "");
     let below = keys::below(Space::AgentDue, None).1;
-    let mut handled = 0..DEADLINES_MAX;
+    let mut handled = 0..ctx.protocol.deadlines_max;
     let next_ms = loop {
         let Some(key) = ctx.state.first::<AgentDue>((&from, &below))? else { break None };
         let due = ctx.state.get_required::<AgentDue>(&key)?.clone();

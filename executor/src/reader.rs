@@ -10,9 +10,6 @@ use crate::context::{ActionResult, BlockContext};
 use crate::registry;
 use crate::rows::{Space, keys};
 
-/// A tenant has at most 256 rows, counting removed readers, because each change reads them all.
-const ROWS_MAX: usize = 256;
-
 /// Creates, replaces or removes a reader.
 pub(crate) fn set(ctx: &mut BlockContext<'_>, change: &pb::SetReader) -> ActionResult {
     if !registry::has_tenant(&mut ctx.state, &change.tenant)? {
@@ -34,7 +31,10 @@ pub(crate) fn set(ctx: &mut BlockContext<'_>, change: &pb::SetReader) -> ActionR
             from = keys::successor(&other);
         }
         let with_keys = others_have_keys.iter().filter(|has_keys| **has_keys).count();
-        if change.periods.is_empty() || with_keys >= READERS_MAX || others_have_keys.len() >= ROWS_MAX {
+        if change.periods.is_empty()
+            || with_keys >= READERS_MAX
+            || others_have_keys.len() >= ctx.protocol.reader_rows_max
+        {
             return Ok(Some(Code::GovernanceReader));
         }
     }

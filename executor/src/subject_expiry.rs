@@ -13,9 +13,6 @@ use crate::score::{HALVINGS_MAX, ScoreRow};
 use crate::tree::{OldScore, TreeView};
 use crate::view::ViewError;
 
-/// The number of scores that a block looks at for each score that it changes.
-const SCORES_PER_CHANGE: usize = 2;
-
 /// Deletes scores that existed before this block. Returns how many went because their tenant was above its limit.
 pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u64, ViewError> {
     let mut changed: Vec<(String, usize)> = Vec::new();
@@ -32,8 +29,10 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u6
         let subtree = keys::subtree(Space::Subjects, scope.as_str());
         let before = store.tree().entry(&subtree).map_or(0, |entry| entry.rows);
         let mut scores = before.saturating_add_signed(ctx.state.subjects.growth(&subtree));
-        for score in
-            store.tree().oldest_scores(scope.as_str()).take(changed.saturating_mul(SCORES_PER_CHANGE))
+        for score in store
+            .tree()
+            .oldest_scores(scope.as_str())
+            .take(changed.saturating_mul(ctx.protocol.scores_per_change))
         {
             let is_expired = ctx.now_ms.saturating_sub(score.ages_from_ms) >= lifetime_ms;
             if !is_expired && scores <= ctx.parameters.scores_max {

@@ -10,8 +10,8 @@ use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{Decision, EpochChange, OutboxHeads};
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Digest, Epoch, Height};
-use cybermesh_verify::Partition;
+use cybermesh_proto::{Digest, Epoch, Height, PROTOCOL_VERSION};
+use cybermesh_verify::{Partition, RecordStatus};
 
 use crate::common::chain::{Chain, certificate};
 
@@ -194,6 +194,34 @@ impl OutboxReader for Failing {
     fn heads_at(&self, _: u64) -> Result<(Height, OutboxHeads), StoreReadError> {
         Err(self.0.clone())
     }
+}
+
+#[test]
+fn certified_upgrade_stops_an_old_bridge_but_the_claim_of_a_record_does_not() {
+    let mut chain = chain();
+    // This bridge starts before the end of the epoch, so it learns that end only from the topic.
+    let mut old = relay(&chain, start(&chain));
+    chain.change_validators();
+    let event = chain.event(0);
+    chain.block(100, vec![event]);
+    let (commits, epochs, outbox) =
+        (chain.topics.commits(), chain.topics.epochs(), chain.up_to(chain.height()));
+    let mut claim = chain.record(commits, 1).unwrap().value.clone();
+    // This byte is the format of the record's decision.
+    claim[2] += 1;
+    let mut relay = relay(&chain, start(&chain));
+    read(&chain, &mut relay, commits, 0, claim);
+    assert_eq!(settle(&chain, &mut relay, &outbox), Ok(1));
+
+    let mut upgrade: EpochChange = decode_canonical(&chain.record(epochs, 1).unwrap().value).unwrap();
+    upgrade.decision.next_protocol_version = PROTOCOL_VERSION + 1;
+    upgrade.certificate = certificate(&upgrade.decision);
+    let entered = old.records().check(epochs, 0, encode_canonical(&upgrade), &AcceptAll).unwrap();
+    assert_eq!(entered.status, RecordStatus::Next);
+    let newest = chain.record(commits, chain.heads()[&commits]).unwrap().value.clone();
+    read(&chain, &mut old, commits, 0, newest);
+    let stopped = settle(&chain, &mut old, &outbox);
+    assert!(matches!(stopped, Err(StoreReadError::TooNew(_))), "{stopped:?}");
 }
 
 #[test]

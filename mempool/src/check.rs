@@ -1,7 +1,7 @@
 //! The stateless checks of submitted items and of batches.
 //!
 //! Every replica checks a batch before it votes for it. The check reads the key registry at the height `reg`
-//! in the batch's header.
+//! in the batch's header, and the protocol version of the batch's epoch.
 //!
 //! | item | checked in a batch | also checked at admission |
 //! |---|---|---|
@@ -19,24 +19,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, LogReport};
+use cybermesh_proto::consensus::{Batch, BatchHeader, Committee, Evidence, Item, ItemKind, LogReport};
 use cybermesh_proto::event::{Bundle, SignedEvent, Signer, verify_batch};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, is_covered};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
-use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, Administrators, SignedGovernance, SignedRedrive};
+use cybermesh_proto::message::{Administrators, SignedGovernance, SignedRedrive};
 use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::wire::{Checked, Decoded, Received, Text, Verified};
-use cybermesh_proto::{BatchSeq, Code, Digest, Epoch, Height, ItemId, Kid, Refusal};
+use cybermesh_proto::{BatchSeq, Code, Digest, Epoch, Height, ItemId, Kid, Protocol, Refusal};
 
 use crate::checked::{
     BatchDraft, CheckedBatch, CheckedItem, ItemInfo, Lane, Owner, Rechecked, UnsignedBatch,
 };
 use crate::rules::{
-    KnownKey, PastCommittee, Registry, Rules, Size, Unreadable, bytes, fresh_until, item_bytes_max,
-    readable_until,
+    KnownKey, Registry, Rules, Size, Unreadable, bytes, fresh_until, item_bytes_max, readable_until,
 };
 
 /// The signatures of 256 items are verified together. Larger groups are no faster.
@@ -84,7 +84,7 @@ impl<'a> Checker<'a> {
     #[must_use]
     pub fn check_items(&self, items: Vec<Item>, reg: Height) -> Vec<Result<CheckedItem, CheckError>> {
         let mut results = Vec::with_capacity(items.len());
-        match self.view(reg) {
+        match self.view(reg, self.registry.current()) {
             Ok(mut view) => {
                 for chunk in items.chunks(CHUNK_ITEMS) {
                     results.extend(view.check_chunk(chunk, Purpose::Admission));
@@ -99,14 +99,8 @@ impl<'a> Checker<'a> {
     /// Checks all items of a batch, and that the batch does not exceed its author's share of a block.
     pub fn check_batch(&self, batch: Verified<Batch>) -> Result<CheckedBatch, CheckError> {
         let header = &batch.get().header;
-        let mut view = self.view(header.reg)?;
-        let Some(PastCommittee { committee, .. }) = self.registry.committee(header.epoch) else {
-            return Err(refused(
-                Code::EpochOther,
-                format!("the batch names the unknown epoch {}", header.epoch),
-            ));
-        };
-        let (size, max) = (Size::of_batch(header), Size::batch_max(&self.rules.limits, committee.set.n()));
+        let mut view = self.view(header.reg, self.committee(header.epoch))?;
+        let (size, max) = (Size::of_batch(header), Size::batch_max(&self.rules.limits, view.validators));
         if !size.fits(max) {
             let note = format!(
                 "the batch has {} transactions and {} bytes; the limits are {} and {}",
@@ -128,12 +122,12 @@ impl<'a> Checker<'a> {
     /// Checks the items of a draft against the draft's registry height, and builds the batch header.
     ///
     /// A key may have been revoked since its item was admitted, and every replica would then refuse the
-    /// batch. The earlier result is reused if the key's registry entry has not changed. A bundle with a chain
-    /// of custody depends on several entries, so it is always checked again.
+    /// batch. The earlier result is reused if the key's registry entry and the protocol version have not changed.
+    /// A bundle with a chain of custody depends on several entries, so it is always checked again.
     ///
     /// `number` must exceed every batch number that this author has used.
     pub fn recheck(&self, draft: &BatchDraft, number: BatchSeq) -> Result<Rechecked, CheckError> {
-        let mut view = self.view(draft.reg)?;
+        let mut view = self.view(draft.reg, self.committee(draft.epoch))?;
         let (mut items, mut info, mut refused) = (Vec::new(), Vec::new(), Vec::new());
         for item in &draft.items {
             match view.recheck(item) {
@@ -159,8 +153,12 @@ impl<'a> Checker<'a> {
         Ok(Rechecked { unsigned: draft, refused })
     }
 
-    /// Returns a view of the registry at height `reg`.
-    fn view(&self, reg: Height) -> Result<RegistryView<'a>, CheckError> {
+    fn committee(&self, epoch: Epoch) -> Option<Arc<Committee>> {
+        Some(self.registry.committee(epoch)?.committee)
+    }
+
+    /// Returns a view of the registry at height `reg`, with the rules of the committee's epoch.
+    fn view(&self, reg: Height, committee: Option<Arc<Committee>>) -> Result<RegistryView<'a>, CheckError> {
         let applied = self.registry.applied();
         if reg > applied {
             return Err(CheckError::Wait(reg));
@@ -172,7 +170,17 @@ impl<'a> Checker<'a> {
                 format!("registry height {reg} is too old at height {applied}"),
             ));
         }
-        Ok(RegistryView { checker: *self, reg, keys: BTreeMap::new() })
+        let committee = committee.ok_or_else(|| refused(Code::EpochOther, "the epoch is unknown"))?;
+        check_not_too_new(committee.protocol)?;
+        let protocol = Protocol::of(committee.protocol)
+            .ok_or_else(|| refused(Code::WireVersion, "the protocol version precedes the first release"))?;
+        Ok(RegistryView {
+            checker: *self,
+            reg,
+            protocol,
+            validators: committee.set.n(),
+            keys: BTreeMap::new(),
+        })
     }
 }
 
@@ -180,6 +188,9 @@ impl<'a> Checker<'a> {
 struct RegistryView<'a> {
     checker: Checker<'a>,
     reg: Height,
+    protocol: &'static Protocol,
+    /// The number of validators of the epoch.
+    validators: usize,
     keys: BTreeMap<Kid, Option<Arc<KnownKey>>>,
 }
 
@@ -195,6 +206,7 @@ impl RegistryView<'_> {
         if let Owner::Key(_, kid) | Owner::Agent(_, kid) = &info.owner
             && !info.has_custody
             && info.reg <= self.reg
+            && info.protocol == self.protocol.version
             && self.find(*kid)?.is_some_and(|key| key.since <= info.reg)
         {
             return Ok(info.clone());
@@ -229,9 +241,6 @@ impl RegistryView<'_> {
 
     fn precheck(&mut self, item: &Item, purpose: Purpose) -> Result<Prechecked, CheckError> {
         let (kind, length) = (item.kind(), bytes(item.bytes().len()));
-        if !self.checker.rules.supports(kind) {
-            return Err(refused(Code::BatchKind, kind.name()));
-        }
         let max = item_bytes_max(&self.checker.rules.limits);
         if length > max {
             return Err(refused(
@@ -265,8 +274,9 @@ impl RegistryView<'_> {
         // An agent's event is alone in its bundle, so all events need the same role.
         let first = bundle.first();
         let role = Role::of_event(&first.event().r#type);
-        if role == Role::Agent && first.event_bytes().len() > AGENT_EVENT_BYTES_MAX {
-            return Err(refused(Code::EventTooLarge, "an agent's event has at most 16 KiB"));
+        let max = self.protocol.agent_event_bytes_max;
+        if role == Role::Agent && first.event_bytes().len() > max {
+            return Err(refused(Code::EventTooLarge, format!("an agent's event has at most {max} bytes")));
         }
         let key = self.key(first.producer(), role)?;
         if purpose == Purpose::Admission {
@@ -319,7 +329,10 @@ impl RegistryView<'_> {
         } else {
             (lane, Owner::Key(tenant, kid))
         };
-        Ok(ItemInfo { has_custody, ..ItemInfo::new(bundle.id(), lane, owner, self.reg) })
+        Ok(ItemInfo {
+            has_custody,
+            ..ItemInfo::new(bundle.id(), lane, owner, self.reg, self.protocol.version)
+        })
     }
 
     /// Checks the chain of custody and returns whether the event has one. A custodian is a registered key of
@@ -372,7 +385,10 @@ impl RegistryView<'_> {
         // revoked since.
         let is_new = matches!(signed.redrive().proof, Some(Proof::Gap(_)));
         let has_custody = is_new && self.check_custody(signed.origin())?;
-        Ok(ItemInfo { has_custody, ..ItemInfo::new(signed.id(), lane, owner, self.reg) })
+        Ok(ItemInfo {
+            has_custody,
+            ..ItemInfo::new(signed.id(), lane, owner, self.reg, self.protocol.version)
+        })
     }
 
     /// Verifies a message that validators signed. The message's epoch must have begun by `reg`, and ended at
@@ -397,7 +413,7 @@ impl RegistryView<'_> {
     }
 
     fn system_info(&self, id: ItemId, owner: Owner) -> ItemInfo {
-        ItemInfo::new(id, Lane::System, owner, self.reg)
+        ItemInfo::new(id, Lane::System, owner, self.reg, self.protocol.version)
     }
 
     /// Returns the key if it is registered for this role.

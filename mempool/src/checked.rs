@@ -95,6 +95,8 @@ pub(crate) struct ItemInfo {
     pub(crate) has_custody: bool,
     /// The registry height against which the item was checked.
     pub(crate) reg: Height,
+    /// The protocol version under which the item was checked.
+    pub(crate) protocol: u32,
     /// The weight of the tenant in the fair queue.
     pub(crate) weight: u8,
     /// The quotas of policies that apply to events of the bundle. Only submitted bundles have any.
@@ -103,8 +105,8 @@ pub(crate) struct ItemInfo {
 
 impl ItemInfo {
     /// Describes an item to which no policy applies.
-    pub(crate) const fn new(id: ItemId, lane: Lane, owner: Owner, reg: Height) -> Self {
-        Self { id, lane, owner, has_custody: false, reg, weight: 1, charges: Vec::new() }
+    pub(crate) const fn new(id: ItemId, lane: Lane, owner: Owner, reg: Height, protocol: u32) -> Self {
+        Self { id, lane, owner, has_custody: false, reg, protocol, weight: 1, charges: Vec::new() }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{BatchHeader, Committee, ItemKind};
+use cybermesh_proto::consensus::{BatchHeader, Committee};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{AdministratorSet, Limits, Role, TrustedGenesis};
 use cybermesh_proto::keys::KeyList;
@@ -25,8 +25,6 @@ pub struct Rules {
     pub network: String,
     /// The limits of the chain.
     pub limits: Limits,
-    /// The version of the execution rules.
-    pub protocol_version: u32,
 }
 
 impl Rules {
@@ -34,24 +32,7 @@ impl Rules {
     #[must_use]
     pub fn new(trusted: &TrustedGenesis) -> Self {
         let genesis = trusted.genesis();
-        Self {
-            chain: trusted.chain(),
-            network: genesis.network.as_str().to_owned(),
-            limits: genesis.limits,
-            protocol_version: genesis.protocol_version,
-        }
-    }
-
-    /// Whether the protocol version has items of this kind.
-    pub(crate) const fn supports(&self, kind: ItemKind) -> bool {
-        let since = match kind {
-            ItemKind::Event
-            | ItemKind::Governance
-            | ItemKind::Evidence
-            | ItemKind::Report
-            | ItemKind::Redrive => 1,
-        };
-        self.protocol_version >= since
+        Self { chain: trusted.chain(), network: genesis.network.as_str().to_owned(), limits: genesis.limits }
     }
 }
 
@@ -194,4 +175,7 @@ pub trait Registry {
 
     /// The committee of any epoch that has begun, unless it ended more than three registry lags ago.
     fn committee(&self, epoch: Epoch) -> Option<PastCommittee>;
+
+    /// The committee of the newest epoch, whose protocol version applies to submitted items.
+    fn current(&self) -> Option<Arc<Committee>>;
 }

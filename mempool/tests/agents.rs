@@ -3,15 +3,17 @@
 use cybermesh_effects::items::{event, governance, signed, with_payload, with_rule_request};
 use cybermesh_effects::system_items::parameters;
 use cybermesh_effects::{Account, BEGIN_MS};
-use cybermesh_mempool::{Admission, DiskSpace, Effect, Input, Lane};
-use cybermesh_proto::Code;
+use cybermesh_mempool::{Admission, BatchDraft, DiskSpace, Effect, Input, Lane};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::protocol::support_in_this_thread;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{BatchSeq, Code, Epoch, ValidatorIndex};
 
 use crate::common::driver::Driver;
-use crate::common::{Node, code};
+use crate::common::{Node, TestRegistry, code};
 
 fn account(name: &str, event_type: &str) -> Account {
     Account::new(name, "acme", Role::Agent, &[event_type])
@@ -41,6 +43,32 @@ fn only_a_key_of_the_role_agent_signs_a_small_event_of_an_agent() {
     ] {
         assert_eq!(code(registry.check(agent_event(signer, event_type, 0, payload))), expected);
     }
+}
+
+#[test]
+fn size_limit_is_that_of_the_epoch_of_the_batch_and_not_that_of_the_program() {
+    support_in_this_thread(18);
+    let agent = account("agent", AGENT_ENFORCED);
+    let large = agent_event(&agent, AGENT_ENFORCED, 0, 20 * 1024);
+    let mut registry = TestRegistry::new(&[&agent], 4);
+    assert_eq!(code(registry.check(large.clone())), Code::EventTooLarge);
+    registry.begin_epoch(900, 4, 18);
+    let admitted = registry.check(large).unwrap();
+    let batch = registry.received(&registry.batch_of(Epoch::new(1), 1, 1, 1000, vec![admitted.clone()]));
+    assert!(registry.checker().check_batch(batch.clone()).is_ok());
+    let mut earlier = batch.get().clone();
+    earlier.header.epoch = Epoch::ZERO;
+    let earlier = registry.verify(&encode_canonical(&earlier));
+    assert_eq!(code(registry.checker().check_batch(earlier)), Code::EventTooLarge);
+
+    let (author, reg) = (ValidatorIndex::default(), registry.applied);
+    let draft = BatchDraft { epoch: Epoch::ZERO, author, reg, items: vec![admitted] };
+    let refused = registry.checker().recheck(&draft, BatchSeq::new(2)).unwrap().refused;
+    assert_eq!(refused[0].1.code, Code::EventTooLarge, "a check under another version is not reused");
+
+    support_in_this_thread(17);
+    assert_eq!(code(registry.checker().check_batch(batch)), Code::ProtocolTooNew);
+    assert_eq!(code(registry.check(agent_event(&agent, AGENT_ENFORCED, 0, 1))), Code::ProtocolTooNew);
 }
 
 #[test]

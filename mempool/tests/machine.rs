@@ -321,6 +321,7 @@ fn restart_recognizes_own_batch_of_epoch_with_another_index() {
         next.scheme,
         ValidatorSet::new(members).unwrap(),
         next.root,
+        next.protocol,
     ));
     let reloads = node.restart();
     node.perform(reloads);

@@ -2,7 +2,7 @@
 
 import { clipped, h, isolated, patch } from './dom.js';
 import { SEVERITIES, clock, listed, number, percent, plural, relative, severityName, short } from './format.js';
-import { failedProof, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
+import { failedProof, isTooNew, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 import { href, subjectLink, tenantOf } from './routes.js';
 
@@ -58,12 +58,13 @@ export function partialNote({ complete_since_ms }) {
 
 /** @param {Failure} failure */
 export function failureSentence(failure) {
-  return failure.code === 'genesis.other' ? 'This node belongs to another chain.' : 'The answer of the node fails its proof.';
+  if (isTooNew(failure)) return toned('warning', 'The answer is too new for this console. Reload it from an upgraded node.');
+  return toned('failed', failure.code === 'genesis.other' ? 'This node belongs to another chain.' : 'The answer of the node fails its proof.');
 }
 
 /** Returns the whole content of a page whose proof failed. @param {Failure} failure */
 export function failedPage(failure) {
-  return [lead(toned('failed', failureSentence(failure)), h('p', {}, 'The console shows no value from this answer.')), failedProof(failure)];
+  return [lead(failureSentence(failure), h('p', {}, 'The console shows no value from this answer.')), failedProof(failure)];
 }
 
 /** @param {number | null} id */

@@ -6,7 +6,7 @@ import { failureSentence, outcomeName, proven, scopeName, severity, unchecked } 
 import { falsePositiveCommand } from './commands.js';
 import { h, isolated, quoted, replace } from './dom.js';
 import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
-import { card, facts, failedProof, lead, note, refusalBox, toned } from './parts.js';
+import { card, facts, failedProof, isTooNew, lead, note, refusalBox, toned } from './parts.js';
 import { COPY_REJECTED, RETIRED_KEYS, lookedUp, proofPanel, proofState, stepItem } from './proof.js';
 import { KINDS, blockLink, href, subjectLink } from './routes.js';
 import { refusalAsValue } from './view.js';
@@ -168,7 +168,7 @@ function experiment(chain, receipt, report, panel) {
     if (!again) return;
     replace(panel, proofPanel(again, chain.trust.proof === 'verified'));
     const verdict = proofState(again, chain.trust.proof === 'verified') === 'verified' ? 'verified' : 'unverified';
-    replace(status, `${copy} is ${again.ok ? verdict : `invalid: ${again.code}`}.`);
+    replace(status, `${copy} is ${again.ok ? verdict : `${isTooNew(again) ? 'unverified' : 'invalid'}: ${again.code}`}.`);
     restore.disabled = bytes === receipt;
     // A disabled button loses the focus.
     if (restore.disabled) flip.focus();
@@ -220,9 +220,9 @@ export function eventPage(view) {
       return view.show(lead('The node has no outcome for this event.', idLine), refusalBox(result), others);
     }
     const proof = proofCard(view, chain, id, result);
-    if (result.proof === 'failed') return view.show(lead(toned('failed', failureSentence(result.failure)), idLine), proof);
+    if (result.proof === 'failed') return view.show(lead(failureSentence(result.failure), idLine), proof);
     if (result.report?.ok && result.report.retired_epoch !== null) return view.show(lead(toned('warning', `${RETIRED_KEYS}.`), idLine), proof);
-    if (result.report && !result.report.ok) return view.show(lead(toned('failed', failureSentence(result.report.failure)), idLine), proof);
+    if (result.report && !result.report.ok) return view.show(lead(failureSentence(result.report.failure), idLine), proof);
     const { event, outcome } = result.value;
     const hasScore = event && outcome.code === 'event.applied' && KINDS.includes(event.entity_kind);
     view.show(

@@ -70,7 +70,7 @@ function hero(result, health) {
     return frame(lead(toned('failed', refusalSentence(result)), refusalBox(result), figures(null, health?.current)));
   }
   if (result.proof === 'failed') {
-    return frame(lead(toned('failed', failureSentence(result.failure)), failedProof(result.failure), figures(null, health?.current)));
+    return frame(lead(failureSentence(result.failure), failedProof(result.failure), figures(null, health?.current)));
   }
   const [tone, text, reason] = conclusion(result.value, result.time_ms, health);
   const source = result.proof === 'verified' && result.value.present !== null

@@ -13,7 +13,7 @@ import { blockPage, casePage } from './items.js';
 import { kafkaPage } from './kafka.js';
 import { livePage } from './live.js';
 import { overviewPage } from './overview.js';
-import { explanation, facts, lead, mark, toned } from './parts.js';
+import { explanation, facts, isTooNew, lead, mark, toned } from './parts.js';
 import { policiesPage } from './policies.js';
 import { parseRoute, search } from './routes.js';
 import { rulesPage } from './rules.js';
@@ -163,7 +163,7 @@ function showTrust() {
   const hash = pinned();
   /** @type {[string, string]} */
   let appearance = hash ? ['neutral', `genesis ${short(hash, 8)}`] : ['warning', 'no genesis hash pinned'];
-  if (state.trust?.failure) appearance = ['failed', 'different chain'];
+  if (state.trust?.failure) appearance = isTooNew(state.trust.failure) ? ['warning', 'too new'] : ['failed', 'different chain'];
   else if (state.trust?.reason === 'no-verifier') appearance = ['warning', 'cannot verify'];
   else if (hash && state.trust?.proof === 'verified') appearance = ['ok', `pinned genesis ${short(hash, 8)}`];
   trustButton.className = `trust ${appearance[0]}`;
@@ -178,6 +178,7 @@ function notice(tone, title, ...content) {
 
 /** Returns the top of the form for a node whose genesis is refused. @param {Trust} trust @param {Failure} failure */
 function foreignNode({ pinned: hash, node_genesis }, failure) {
+  if (isTooNew(failure)) return [h('h1', {}, toned('warning', 'The genesis is too new for this console.')), explanation(failure)];
   const isOther = failure.code === 'genesis.other';
   const code = (/** @type {string | null} */ text) => text && h('code', {}, text);
   return [

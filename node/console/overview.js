@@ -67,7 +67,7 @@ function silent({ agents }) {
 /** @param {Result<RuleList> | ApiError} rules @returns {Content} */
 function conclusion(rules) {
   if (rules instanceof ApiError) return 'The rules in force are unknown.';
-  if (rules.proof === 'failed') return toned('failed', failureSentence(rules.failure));
+  if (rules.proof === 'failed') return failureSentence(rules.failure);
   return `${rules.value.count === 0 ? 'No rule is' : plural(rules.value.count, 'rule is', 'rules are')} in force.`;
 }
 

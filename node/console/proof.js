@@ -2,7 +2,7 @@
 
 import { h, isolated } from './dom.js';
 import { clock, number, plural, short } from './format.js';
-import { explanation, failedProof, mark, toned } from './parts.js';
+import { explanation, failedProof, isTooNew, mark, toned } from './parts.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Lookup, ReceiptFacts, ReceiptReport, StageName } from './types.js' */
@@ -31,7 +31,7 @@ export function lookedUp(found) {
 
 /** @param {ReceiptReport} report @param {boolean} trusted @returns {'verified' | 'unchecked' | 'failed'} */
 export function proofState(report, trusted) {
-  if (!report.ok) return 'failed';
+  if (!report.ok) return isTooNew(report) ? 'unchecked' : 'failed';
   return trusted && report.retired_epoch === null ? 'verified' : 'unchecked';
 }
 
@@ -104,6 +104,10 @@ function stepList(report, verified) {
  * @param {boolean} trusted False if the report refers to a genesis hash that the user has not named.
  */
 export function proofPanel(report, trusted) {
+  if (!report.ok && isTooNew(report)) {
+    return h('div', { class: 'stack', 'data-proof': 'unchecked', 'data-code': report.code },
+      h('p', {}, toned('warning', h('strong', {}, 'Too new: this receipt needs the page of a newer release'))), failedProof(report.failure));
+  }
   const undecodable = report.steps.some(({ step, state: reached }) => step === DECODE_STEP && reached === 'failed');
   const state = proofState(report, trusted);
   const verdict = {

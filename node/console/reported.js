@@ -22,7 +22,7 @@ export function reportedValidators(reply) {
  */
 export function reportedEpochs(reply) {
   const validators = reportedValidators(reply).validators.map((one) => one.name);
-  return [{ epoch: reply.epoch, from_height: null, quorum: reply.quorum, validators, joined: [], left: [], new_keys: [] }];
+  return [{ epoch: reply.epoch, protocol: null, from_height: null, quorum: reply.quorum, validators, joined: [], left: [], new_keys: [] }];
 }
 
 /**

@@ -52,7 +52,10 @@
  * @property {number} age_ms The age by the browser's clock.
  * @property {number} height The validator's newest certified height.
  */
-/** @typedef {{state: 'self'|'linked'|'missing', rtt_ms: number|null, error: string|null}} Link Reported by the node. */
+/**
+ * @typedef {{state: 'self'|'linked'|'missing', rtt_ms: number|null, error: string|null, build: string|null,
+ *   supports: string|null}} Link Reported by the node.
+ */
 /**
  * @typedef {object} Validator
  * @property {number} index
@@ -75,6 +78,7 @@
 /**
  * @typedef {object} Epoch
  * @property {number} epoch
+ * @property {number|null} protocol
  * @property {number|null} from_height
  * @property {number} quorum
  * @property {string[]} validators

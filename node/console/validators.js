@@ -64,7 +64,8 @@ function validatorCells(validator, all) {
   let beat = /** @type {Content} */ (present === false && !heartbeat ? 'none' : 'unknown');
   if (heartbeat) beat = nowrap(clock(heartbeat.time_ms));
   if (failure) beat = h('span', { 'data-proof': 'failed', 'data-code': failure.code, title: failure.meaning }, toned('failed', failure.code));
-  return [h('strong', {}, isolated(name)), nowrap(state), beat, clockCell(validator, all), number(heartbeat?.height), linkCell(link), h('code', { title: ed25519 }, short(ed25519))];
+  const build = link?.build ? [isolated(link.build), note(isolated(`protocol ${link.supports}`))] : 'unknown';
+  return [h('strong', {}, isolated(name)), nowrap(state), beat, clockCell(validator, all), number(heartbeat?.height), linkCell(link), build, h('code', { title: ed25519 }, short(ed25519))];
 }
 
 /** @param {Epoch} epoch */
@@ -79,9 +80,10 @@ function change({ epoch, from_height, joined, left, new_keys }) {
 function epochsTable(result) {
   if (result instanceof ApiError) return refusalBox(result);
   if (result.proof === 'failed') return failedProof(result.failure);
-  return table(['Epoch', 'From height', 'Validators', 'Change'], result.value.map((one) => [
+  return table(['Epoch', 'From height', 'Protocol', 'Validators', 'Change'], result.value.map((one) => [
     number(one.epoch),
     one.from_height ? blockLink(one.from_height) : 'unknown',
+    one.protocol ?? 'unknown',
     `${one.validators.length}, quorum ${one.quorum}`,
     isolated(change(one)),
   ]));
@@ -97,11 +99,12 @@ export function validatorsPage(view) {
     const epochs = await chain.epochs(view.signal).catch(refusalAsValue);
     const set = result.value;
     const details = set.present === null ? whyUnknown(set) : absence(set);
+    const protocol = epochs instanceof ApiError || epochs.proof === 'failed' ? null : epochs.value[0]?.protocol;
     view.show(
-      lead(toned(...conclusion(set)), h('p', {}, details, ` The page shows the state at ${clock(readAt)}.`), proven(result)),
+      lead(toned(...conclusion(set)), h('p', {}, details, protocol ? ` Protocol version ${protocol} is active.` : '', ` The page shows the state at ${clock(readAt)}.`), proven(result)),
       card('Validators',
-        table(['Name', 'State', 'Last heartbeat', 'Clock', 'Height', 'Link from here', 'Ed25519 key'], set.validators.map((one) => validatorCells(one, set.validators))),
-        note('A validator counts if its signed heartbeat is at most 5 s older than the newest one. The links are reported by the node, without proof.')),
+        table(['Name', 'State', 'Last heartbeat', 'Clock', 'Height', 'Link from here', 'Build', 'Ed25519 key'], set.validators.map((one) => validatorCells(one, set.validators))),
+        note('A validator counts if its signed heartbeat is at most 5 s older than the newest one. The links and builds are reported by the node, without proof.')),
       card('Epochs', epochsTable(epochs)));
   });
 }

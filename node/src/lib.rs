@@ -1,7 +1,7 @@
 //! The `cybermesh` program as a library, used by `main.rs` and by the tests and tools of this repository.
 //!
 //! **Guarantees**: every query result names its proof. Every refusal has a code, a reason and a remedy. The
-//! exit codes are 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found and 6 verification failed.
+//! exit codes are 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found, 6 verification failed and 7 too new.
 //!
 //! This crate may depend on every other product crate, and no product crate depends on this crate.
 //!

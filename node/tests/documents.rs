@@ -16,7 +16,7 @@ const NOT_RUN: &[(&str, &str, &str)] = &[
     ("docs/start.md", "export CYBERMESH_HOME", "the block needs the cluster of `docker compose up`"),
     (
         "docs/guides/agent.md",
-        "install cybermesh-agent",
+        "apt-get install ./cybermesh-agent",
         "the block needs systemd; the agent's tests parse the unit",
     ),
 ];

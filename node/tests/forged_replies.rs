@@ -12,12 +12,13 @@ use crate::test_node::{Node, endpoint_at, serve_grpc};
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::pb::node_server::{Node as Service, NodeServer};
-use cybermesh_client::{Channels, Client, ClientError};
+use cybermesh_client::{Channels, Client, ClientError, Cluster};
 use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::subject::Subject;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
+use cybermesh_service::Exit;
 use forged_heights::{Pages, StreamForgery};
 use prost::Message;
 use tokio_stream::wrappers::ReceiverStream;
@@ -333,6 +334,37 @@ async fn dropped_swapped_or_altered_audit_leaves_are_refused() {
         });
         assert!(is_invalid(proxied.client.audit_leaves(0, 0).await), "forgery {number}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reply_of_a_newer_format_is_too_new_and_the_query_goes_to_the_next_node() {
+    let node = node_with_blocks();
+    let proxied = ProxiedClient::new(&node).await;
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    proxied.forge(|bytes| {
+        if let Ok(mut reply) = pb::RowReply::decode(bytes.as_slice())
+            && let Some(proven) = &mut reply.decision
+        {
+            proven.decision[1] += 1;
+            *bytes = reply.encode_to_vec();
+        }
+    });
+    let ask = async |nodes| {
+        let (chain, channels) = (node.chain_id(), Channels::default());
+        let cluster = Cluster { chain, folder: ".".into(), nodes, brokers: Vec::new(), channels };
+        cluster
+            .query(async |mut client| {
+                Ok(client.row(keys::single(Space::Parameters), 0).await?.decision.height.get())
+            })
+            .await
+    };
+    let newer = endpoint_at(&proxied.address);
+    let failure = ask(vec![newer.clone(), endpoint_at("127.0.0.1:1")]).await.unwrap_err();
+    assert_eq!(failure.exit, Exit::Unhealthy, "an unproven claim hides an outage: {failure}");
+    let failure = ask(vec![newer.clone()]).await.unwrap_err();
+    assert_eq!(failure.exit, Exit::TooNew, "{failure}");
+    assert!(failure.what.starts_with("too new") && failure.next_step().contains("newer"), "{failure:?}");
+    assert_eq!(ask(vec![newer, honest]).await.unwrap(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -97,6 +97,19 @@ fn bad_lines_are_counted_with_field_and_sample_and_the_next_line_goes_on() {
 }
 
 #[test]
+fn misspelt_person_refuses_the_record_and_an_optional_one_warns() {
+    let record = r#"{"ip": "203.0.113.9", "level": "high", "score": 0.5, "user": "ann"}"#;
+    let [required, optional] = ["usr", "?usr"].map(|path| {
+        let source = format!("number = 0\nencrypt_for = 'soc'\nperson = '${{record.{path}}}'");
+        let config = CONFIG.replace("number = 0", &source);
+        check("--config gateway.toml", &[("gateway.toml", &config), ("log", record)])
+    });
+    assert_eq!([&required["refused"], &required["exit"], &optional["events"]], [1, 1, 1], "{required}");
+    assert!(required["skipped"][0]["reason"].as_str().unwrap().contains("finds no ${record.usr}"));
+    assert!(optional["warning"].as_str().unwrap().contains("no record has had ${record.?usr}"));
+}
+
+#[test]
 fn unsorted_log_is_replayed_at_its_own_times() {
     let log = failures("203.0.113.1", &[55, 44, 33, 22, 11]) + &failures("203.0.113.2", &[4, 3, 2, 1, 0]);
     let answer = check("--sshd -", &[("stdin", &log)]);

@@ -159,7 +159,7 @@ async fn health_names_a_missing_peer_and_still_answers_after_a_halt() {
     let node = &halted["checks"][0];
     assert!(halted["state"] == "failed" && node["seen"] == "halted: another result", "{halted}");
     assert_eq!(node["command"], "cybermesh debug report --home /srv/node-1");
-    assert!(!halted.to_string().contains("peer node-3"), "the halt explains the missing link: {halted}");
+    assert_eq!(halted["checks"][1], *peer, "a halted node keeps its links");
 }
 
 #[tokio::test]

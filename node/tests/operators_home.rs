@@ -77,8 +77,7 @@ fn another_genesis_is_refused_before_it_is_read() {
 
 #[test]
 fn chain_of_another_protocol_version_is_refused() {
-    let expected =
-        format!("the chain has protocol version 2, but this release runs version {PROTOCOL_VERSION}");
+    let expected = format!("the chain has protocol version 2, but this program supports {PROTOCOL_VERSION}");
     let downgrade = |workspace: &Workspace| {
         let mut genesis = workspace.cluster.genesis.genesis().clone();
         genesis.protocol_version = 2;

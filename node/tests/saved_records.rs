@@ -284,6 +284,41 @@ fn save_takes_an_epoch_change_that_the_brokers_lost_from_the_folder() {
 }
 
 #[test]
+fn upgrade_stops_an_old_program_as_too_new_and_a_newer_one_continues() {
+    let mut bus = Bus::new(1, 0);
+    bus.upgrade(18);
+    let folder = Folder::new(&bus);
+    folder.publish(&bus.published);
+    let save = ["records", "save", "saved", "--accept-gap"];
+    let (exit, error) = cli(folder.home.path(), &save);
+    assert_eq!((exit, error["code"].as_str()), (7, Some("protocol.too_new")), "{error}");
+
+    let newer =
+        [("CYBERMESH_HOME", folder.home.path().to_str().unwrap()), ("CYBERMESH_TEST_PROTOCOL_MAX", "18")];
+    let printed = |arguments: &[&str]| {
+        String::from_utf8(common::run(folder.home.path(), arguments, &newer).stdout).unwrap()
+    };
+    assert!(printed(&save).starts_with("saved 4 new records"));
+    let verdict = printed(&["verify", "records", "saved", "--genesis", &folder.chain]);
+    assert!(verdict.starts_with("verified: 9 records up to height 3"), "{verdict}");
+    let (exit, error) = folder.verify(&[]);
+    assert_eq!((exit, error["code"].as_str()), (7, Some("protocol.too_new")), "{error}");
+}
+
+#[test]
+fn record_that_only_claims_a_newer_format_does_not_stop_the_save() {
+    let bus = Bus::new(2, 0);
+    let folder = Folder::new(&bus);
+    // The arrays of the record and of its decision each begin with one byte, and the decision's format follows.
+    let mut claim = bus.published[4].clone();
+    claim.value[2] += 1;
+    assert_eq!(decode_canonical::<CommitsRecord>(&claim.value).unwrap_err().code.name(), "protocol.too_new");
+    folder.publish(&[&[claim], &bus.published[..]].concat());
+    assert_eq!(folder.save(&[])["records"], 8);
+    assert_eq!(folder.verify(&[]).0, 0);
+}
+
+#[test]
 fn forged_early_and_repeated_records_stay_out_of_the_folder() {
     let bus = Bus::new(2, 0);
     let (first, second) = bus.published.split_at(4);

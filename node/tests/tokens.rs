@@ -104,6 +104,37 @@ fn wrong_pin_extractable_key_and_other_key_are_refused() {
 }
 
 #[test]
+fn misspelt_token_is_told_the_others() {
+    let Some(_token) = own_token() else { return };
+    let uri = SoftToken::uri("key").replace("token=", "token=x");
+    let said = refusal(KeySet::generate_in_token(KeyRole::Producer, Algorithm::MlDsa44, &uri, PIN));
+    assert!(said.contains("the token is absent; there are [\""), "{said}");
+}
+
+#[test]
+fn lost_key_is_told_the_others() {
+    let Some(_token) = own_token() else { return };
+    let text = key_text(&generate("lost", PIN).unwrap(), PIN).unwrap();
+    let session = log_in();
+    for object in session.find_objects(&[Attribute::Label(b"lost".into())]).unwrap() {
+        session.update_attributes(object, &[Attribute::Label(b"renamed".into())]).unwrap();
+    }
+    drop(session);
+    // A failure resets the library, and thus ends the session that still has the key.
+    assert!(
+        KeySet::generate_in_token(
+            KeyRole::Producer,
+            Algorithm::MlDsa44,
+            &SoftToken::uri("a").replace("token=", "token=x"),
+            PIN
+        )
+        .is_err()
+    );
+    let said = refusal(open_key_text(&text, PIN));
+    assert!(said.contains("the token lacks the key; there are [\"renamed\"]"), "{said}");
+}
+
+#[test]
 fn pin_that_has_become_wrong_is_reported() {
     let Some(token) = own_token() else { return };
     let keys = generate("key", PIN).unwrap();

@@ -19,7 +19,7 @@
 //! | [`consensus`], [`peer`] | consensus messages, certificates, and the kinds of peer messages |
 //! | [`access`], [`scope`] | principals, permissions and grants; the paths that rules bind |
 //! | [`reader`] | the public keys for which producers encrypt payloads |
-//! | [`genesis`] | the root of trust |
+//! | [`genesis`], [`protocol`] | the root of trust; the rules and limits of each version |
 //! | [`merkle`], [`receipt`], [`commits`], [`state_proof`], [`state_range`] | trees and proofs |
 //! | [`snapshot`] | the state of one height in verifiable pieces |
 #![cfg_attr(
@@ -55,6 +55,7 @@ pub mod network;
 pub mod pae;
 pub mod peer;
 pub mod planted;
+pub mod protocol;
 pub mod reader;
 pub mod receipt;
 mod refusal;
@@ -64,13 +65,11 @@ pub mod state_proof;
 pub mod state_range;
 pub mod wire;
 
-/// The version of all rules and bytes that replicas and verifiers must have in common. The genesis of a chain names it.
-pub const PROTOCOL_VERSION: u32 = 16;
-
 pub use code::{Class, Code};
 pub use hash::Digest;
 pub use ids::{
     BatchId, BatchSeq, BlockId, ChainId, Count, DecisionHash, Epoch, Height, ItemId, Kid, TimeUs,
     ValidatorIndex, View,
 };
+pub use protocol::{PROTOCOL_VERSION, Protocol, Supported};
 pub use refusal::Refusal;

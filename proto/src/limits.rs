@@ -1,4 +1,6 @@
 //! The protocol's limits, each with its reason. A genesis may set lower limits, but not higher ones.
+//!
+//! These limits hold in all [versions](crate::protocol), and a test pins their values.
 
 /// The size of the largest validator set. A signer bitmap fits 16 bytes, and all-to-all voting costs O(n²).
 pub const VALIDATORS_MAX: usize = 128;

@@ -4,7 +4,7 @@
 //! compiled out. With the feature, a test enables one fault for each thread at run time. The consensus rules
 //! also count how often they apply ([`reached`]), so that a test can prove its coverage.
 
-/// A deliberate bug. R1 to R17 are the rules in the documentation of `cybermesh-consensus`.
+/// A deliberate bug. R1 to R18 are the rules in the documentation of `cybermesh-consensus`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Fault {
     /// R7 requires consecutive heights instead of consecutive views.
@@ -87,6 +87,10 @@ pub enum Fault {
     DecidedNotAttestedAfterTimeout,
     /// R15: the answer to a starting validator omits its attestation.
     AttestationNotShown,
+    /// R18: a validator attests its results whatever it has attested before.
+    PledgeIgnored,
+    /// R18: a validator skips only the attestation that differs from its newest one.
+    OnlyChangedAttestationSkipped,
     /// R13: the short view timer and the leader's pause end with an effect although nothing waits any more.
     TimersDoNotLookAgain,
     /// A voter does not count the bytes of a block's batches.
@@ -124,6 +128,8 @@ pub enum Fault {
     PartlyUsedBundleSkipped,
     /// A voter trusts the author of a batch with the signatures of its bundles.
     BundlesOfBatchUnverified,
+    /// The executor reads the table of the newest version that its program supports, instead of the epoch's.
+    RuleFromBuild,
     /// A reducer of the executor panics at an event of type `Planted.Panic.v1`, after it has written.
     ReducerPanics,
     /// The consumer's offset moves past an event as soon as the event is submitted.
@@ -140,8 +146,8 @@ pub enum Fault {
     RepetitionsApplied,
 }
 
-/// The number of rule counters. Indexes 1 to 17 belong to R1 to R17.
-pub const RULES: usize = 18;
+/// The number of rule counters. Indexes 1 to 18 belong to R1 to R18.
+pub const RULES: usize = 19;
 
 #[cfg(feature = "planted-faults")]
 std::thread_local! {
@@ -189,7 +195,7 @@ pub const fn planted(_fault: Fault) -> bool {
 
 impl Fault {
     /// The faults in consensus, the mempool and the executor that the simulator must detect.
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 61] = [
         Self::DecideOnHeight,
         Self::ParentUntied,
         Self::VoteBeforePersist,
@@ -230,6 +236,8 @@ impl Fault {
         Self::ResultsComparedByHeight,
         Self::DecidedNotAttestedAfterTimeout,
         Self::AttestationNotShown,
+        Self::PledgeIgnored,
+        Self::OnlyChangedAttestationSkipped,
         Self::TimersDoNotLookAgain,
         Self::PayloadUnbounded,
         Self::SystemItemsBehindEvents,
@@ -248,5 +256,6 @@ impl Fault {
         Self::SeqUsedAgain,
         Self::PartlyUsedBundleSkipped,
         Self::BundlesOfBatchUnverified,
+        Self::RuleFromBuild,
     ];
 }

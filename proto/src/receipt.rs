@@ -13,9 +13,8 @@ use crate::consensus::{Decision, DecisionCertificate, EpochChange, Item, ItemKin
 use crate::event::SignedEvent;
 use crate::limits::{EPOCH_CHANGES_MAX, GENESIS_BYTES_MAX, ITEM_BYTES_MAX, RECEIPT_BYTES_MAX};
 use crate::merkle::{BlockTree, Path, leaf_hash, leaf_hash_of};
-use crate::refusal::ensure;
-use crate::wire::{Blob, Fixed, List, Wire, union};
-use crate::{Code, Count, Digest, Refusal, ValidatorIndex};
+use crate::wire::{Blob, Fixed, List, Wire, check_format, union};
+use crate::{Count, Digest, Refusal, ValidatorIndex};
 
 /// A leaf of a block's transaction tree: one event of a bundle or another item, and its outcome.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -71,6 +70,7 @@ impl DecisionProof {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Receipt {
     /// The format version, which is 1.
+    #[serde(deserialize_with = "crate::wire::read_format::<_, { Receipt::VERSION }>")]
     pub version: u16,
     /// The canonical bytes of the genesis.
     pub genesis: Blob<GENESIS_BYTES_MAX>,
@@ -142,8 +142,7 @@ impl Wire for Receipt {
     const BYTES_MAX: usize = RECEIPT_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("unsupported receipt version {}", self.version).into())?;
+        check_format(Self::NAME, self.version, Self::VERSION)?;
         self.epoch_changes.iter().try_for_each(Wire::check_shape)?;
         self.decision.check_shape()?;
         self.decision_proof.check_shape()

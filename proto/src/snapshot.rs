@@ -21,7 +21,7 @@ use crate::refusal::ensure;
 use crate::scope::SCOPE_BYTES_MAX;
 use crate::state_proof::{LAST_HASH, StateKey, StateValue, next_hash};
 use crate::state_range::StateRange;
-use crate::wire::{Blob, List, Wire, union};
+use crate::wire::{Blob, List, Wire, check_format, union};
 use crate::{ChainId, Code, Count, Digest, Epoch, Height, Refusal};
 
 /// One piece contains up to 64 blocks, which take at most 1.7 MB.
@@ -143,6 +143,7 @@ pub struct SnapshotResponse {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct SnapshotHead {
     /// The format version, which is 1.
+    #[serde(deserialize_with = "crate::wire::read_format::<_, { SnapshotHead::VERSION }>")]
     pub version: u16,
     /// The decision whose state the snapshot contains.
     pub decision: Decision,
@@ -268,8 +269,7 @@ impl SnapshotHead {
     }
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("unsupported snapshot version {}", self.version).into())?;
+        check_format("snapshot", self.version, Self::VERSION)?;
         self.decision.check_shape()?;
         self.certificate.check_shape()?;
         self.check_tiles(TiledLog::History)?;

@@ -24,7 +24,7 @@ use crate::hash::sha256;
 use crate::limits::{STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX};
 use crate::refusal::ensure;
 use crate::scope::{SCOPE_BYTES_MAX, tenant_of};
-use crate::wire::{Blob, List, Wire};
+use crate::wire::{Blob, List, Wire, check_format};
 use crate::{Code, Digest, Height, Refusal};
 
 /// The hash of an empty subtree or an empty tree.
@@ -211,6 +211,7 @@ impl Wire for EntryProof {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct StateProof {
     /// The format version, which is 2.
+    #[serde(deserialize_with = "crate::wire::read_format::<_, { StateProof::VERSION }>")]
     pub version: u16,
     /// The height of the proven state.
     pub height: Height,
@@ -253,10 +254,7 @@ impl Wire for StateProof {
         + 320;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || {
-            format!("unsupported state proof version {}", self.version).into()
-        })?;
+        check_format(Self::NAME, self.version, Self::VERSION)?;
         let has_scope = scope_of(self.key.as_slice()).is_some();
         ensure(has_scope, Code::StateProofForm, || "the key has no scope".into())
     }

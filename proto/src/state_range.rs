@@ -8,13 +8,14 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use crate::limits::{STATE_PROOF_STEPS_MAX, STATE_RANGE_LEAVES_MAX, STATE_RANGE_SHAPE_MAX};
 use crate::refusal::ensure;
 use crate::state_proof::{EMPTY_STATE, StateLeaf, inner_hash};
-use crate::wire::{Blob, List, Wire};
+use crate::wire::{Blob, List, Wire, check_format};
 use crate::{Code, Digest, Height, Refusal};
 
 /// All leaves with `from <= key <= to`, and the hashes that are needed to compute the root.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct StateRange {
     /// The format version, which is 1.
+    #[serde(deserialize_with = "crate::wire::read_format::<_, { StateRange::VERSION }>")]
     pub version: u16,
     /// The height of the proven state.
     pub height: Height,
@@ -67,10 +68,7 @@ impl Wire for StateRange {
         STATE_RANGE_SHAPE_MAX + STATE_RANGE_LEAVES_MAX * 69 + 2 * STATE_PROOF_STEPS_MAX * 34 + 256;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || {
-            format!("unsupported state range version {}", self.version).into()
-        })?;
+        check_format(Self::NAME, self.version, Self::VERSION)?;
         ensure(self.from <= self.to, Code::StateProofForm, || "the range ends before it begins".into())
     }
 }

@@ -22,7 +22,7 @@ prop_compose! {
         (epoch, height, time_us, count) in any::<(u64, u64, u64, u64)>(),
         (tx, audit_log) in (log_state(), log_state()),
         (state_root, heads_hash, set, next) in (digest(), digest(), digest(), digest()),
-        protocol_version in any::<u32>(),
+        (protocol_version, next_protocol_version) in any::<(u32, u32)>(),
     ) -> Decision {
         Decision {
             version: Decision::VERSION,
@@ -41,6 +41,7 @@ prop_compose! {
             validator_set_hash: set,
             next_validator_set_hash: next,
             protocol_version,
+            next_protocol_version,
         }
     }
 }

@@ -4,3 +4,4 @@
 mod bundles;
 mod laws;
 mod readers;
+mod versions;

@@ -15,9 +15,9 @@
 
 mod cursor;
 mod files;
+mod format;
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -33,14 +33,7 @@ use crate::family::{self, AccessPattern, Family, MemoryBudget};
 use crate::{checksum, directory};
 
 pub(crate) use cursor::Snapshot;
-
-/// The layout that this program reads and writes. Any change of families, keys or values raises the number.
-const FORMAT: u32 = 8;
-/// RocksDB changes files when it opens a database. The number stands in a file of its own, so that a program
-/// refuses a foreign layout without touching it.
-const FORMAT_FILE: &str = "FORMAT";
-/// The first layout had no such file.
-const FORMAT_WITHOUT_FILE: u32 = 1;
+pub(crate) use format::{Migration, check_exists};
 
 /// The static description of a database: its name, column families and failpoints.
 #[derive(Clone, Copy)]
@@ -48,6 +41,8 @@ pub(crate) struct DbSpec {
     pub(crate) name: &'static str,
     pub(crate) families: &'static [Family],
     pub(crate) expiring: &'static [Expiry],
+    /// The changes of the layout, by ascending format.
+    pub(crate) migrations: &'static [Migration],
     pub(crate) sync: SyncKind,
     pub(crate) before: Failpoint,
     pub(crate) after: Failpoint,
@@ -93,25 +88,6 @@ pub(crate) struct Batch<'a> {
     missing: Option<&'static str>,
 }
 
-/// Checks that a database of this program's format exists.
-pub(crate) fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> {
-    if !path.join("CURRENT").exists() {
-        return Err(StateError::Missing { store: spec.name, location: path.display().to_string() });
-    }
-    let unreadable =
-        |cause: &dyn std::fmt::Display| StateError::disk(spec.name, "read the file FORMAT", cause);
-    let found = match fs::read_to_string(path.join(FORMAT_FILE)) {
-        Ok(text) => text.trim_end().parse().map_err(|cause| unreadable(&cause))?,
-        Err(cause) if cause.kind() == ErrorKind::NotFound => FORMAT_WITHOUT_FILE,
-        Err(cause) => return Err(unreadable(&cause)),
-    };
-    if found == FORMAT {
-        Ok(())
-    } else {
-        Err(StateError::Format { store: spec.name, found, supported: FORMAT })
-    }
-}
-
 /// The way in which [`Db::open`] opens a database.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
@@ -141,8 +117,7 @@ impl Db {
         }
         fs::create_dir_all(&staging).map_err(to_error)?;
         // RocksDB syncs the directory afterwards.
-        directory::write_synced(&staging.join(FORMAT_FILE), format!("{FORMAT}\n").as_bytes())
-            .map_err(to_error)?;
+        format::FIRST.write(&staging).map_err(to_error)?;
         let db = Self::open(spec, &staging, memory, Access::Create)?;
         let mut batch = db.batch();
         first(&mut batch);

@@ -57,15 +57,27 @@ pub enum StateError {
         /// The actual value.
         found: String,
     },
-    /// Another version of the program wrote the store. The store is unchanged.
-    #[error("the {store} has format {found}, but this program reads only format {supported}")]
+    /// The store is older than every format that this program reads. The store is unchanged.
+    #[error("the {store} has format {found}, but this program needs at least format {supported}")]
     Format {
         /// The name of the store.
         store: &'static str,
         /// The format of the store.
         found: u32,
-        /// The format of this program.
+        /// The oldest format that this program reads.
         supported: u32,
+    },
+    /// A newer program wrote the store. The store is unchanged.
+    #[error(
+        "the {store} has format {format}, which needs a program that supports protocol version {protocol}"
+    )]
+    TooNew {
+        /// The name of the store.
+        store: &'static str,
+        /// The format of the store.
+        format: u32,
+        /// The protocol version that introduced the format.
+        protocol: u32,
     },
     /// A store, or data that it should contain, does not exist.
     #[error("{store}: cannot find {location}")]
@@ -115,6 +127,7 @@ impl StateError {
             Self::Poisoned { .. } | Self::Disk { .. } | Self::Damaged { .. } | Self::Tree(_) => true,
             Self::Mismatch { .. }
             | Self::Format { .. }
+            | Self::TooNew { .. }
             | Self::Full { .. }
             | Self::Missing { .. }
             | Self::Pruned { .. }

@@ -46,6 +46,6 @@ pub use owner::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore};
 pub use record::{FoundRecord, RecordFile, SafetyRecordStatus, record_status};
 pub use store::{
-    Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Page, StateReader, StateStore,
-    Version, is_final, search,
+    Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Page, Rewind, StateReader,
+    StateStore, Version, is_final, search,
 };

@@ -59,6 +59,7 @@ pub(crate) const SPEC: DbSpec = DbSpec {
         Expiry(CERTIFICATES, BLOCK_KIND.floor, HeightAt::Start),
         Expiry(BATCHES, BATCH_KIND.floor, HeightAt::Start),
     ],
+    migrations: &[],
     sync: SyncKind::Payload,
     before: Failpoint::PayloadBefore,
     after: Failpoint::PayloadAfter,

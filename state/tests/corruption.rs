@@ -10,7 +10,7 @@ use cybermesh_state::fixtures::{self, BlockShape, TENANT, TestBlock};
 use cybermesh_state::store::Log;
 use cybermesh_state::{StateError, StateStore, Store, Version};
 
-use crate::common::{TestDir, owner};
+use crate::common::{TestDir, memory, owner};
 
 const BLOCKS: usize = 12;
 
@@ -134,7 +134,9 @@ fn corrupt_value_is_detected_in_every_family() {
         assert!(rows > 0, "family {family} is empty");
         for row in [0, rows / 2, rows - 1] {
             let undo = cybermesh_state::fixtures::corrupt(dir.path(), family, row).unwrap();
-            let found = detects_corruption(&dir, &blocks, BLOCKS as u64);
+            // Only a rollback reads the index keys that a table file has too.
+            let found = detects_corruption(&dir, &blocks, BLOCKS as u64)
+                || (family == "unindexed" && dir.open().roll_back(Height::ZERO).is_err());
             assert!(found, "row {row} of {family} was changed and served");
             undo.undo(&dir.path()).unwrap();
         }
@@ -263,16 +265,20 @@ fn row_above_newest_height_fails_open() {
 fn store_of_another_format_is_refused_unchanged() {
     let (dir, _) = closed_store();
     let contents = || files(&dir.path(), |_| true).into_iter().map(|file| (fs::read(&file).unwrap(), file));
-    let refused = |found| {
+    let refused = |error: StateError| {
         let before: Vec<_> = contents().collect();
-        assert_eq!(
-            dir.try_open().err(),
-            Some(StateError::Format { store: "state store", found, supported: 8 })
-        );
+        assert_eq!(StateStore::check(&dir.path(), &owner(), &memory()), Err(error.clone()));
+        assert_eq!(dir.try_open().err(), Some(error));
         assert!(contents().eq(before), "the refusal changed a file");
     };
-    fs::write(dir.path().join("FORMAT"), "3\n").unwrap();
-    refused(3);
-    fs::remove_file(dir.path().join("FORMAT")).unwrap();
-    refused(1);
+    let (store, file) = ("state store", dir.path().join("FORMAT"));
+    assert_eq!(fs::read_to_string(&file).unwrap(), "9\nprotocol 17\n");
+    for (format, protocol) in [(10, 18), (31, 40)] {
+        fs::write(&file, format!("{format}\nprotocol {protocol}\na later line\n")).unwrap();
+        refused(StateError::TooNew { store, format, protocol });
+    }
+    fs::write(&file, "8\n").unwrap();
+    refused(StateError::Format { store, found: 8, supported: 9 });
+    fs::remove_file(&file).unwrap();
+    refused(StateError::Format { store, found: 1, supported: 9 });
 }

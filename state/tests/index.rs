@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::{Digest, ItemId};
+use cybermesh_proto::{Digest, Height, ItemId};
 use cybermesh_state::fixtures::{BlockShape, TENANT, TestBlock};
-use cybermesh_state::{ItemPosition, Page, PayloadStore, StateReader, StateStore};
+use cybermesh_state::{Horizon, ItemPosition, Page, PayloadStore, StateReader, StateStore};
 
-use crate::common::{CASE, TestDir, commit_blocks, commit_edited, commit_one_case, memory, owner};
+use crate::common::{CASE, TestDir, commit_blocks, commit_edited, commit_one_case, horizon, memory, owner};
 
 /// One name is a prefix of the other. The longest name fills the prefix that the bloom filter covers.
 const TENANTS: [&str; 3] = [TENANT, "acme2", "a-tenant-with-a-name-of-more-than-34-bytes"];
@@ -83,8 +83,9 @@ fn memory_and_table_files_give_the_same_answers_for_each_tenant() {
         store.reader().flush_index().unwrap();
         expect_all_found(store.reader(), &blocks);
     }
+    store.prune(&Horizon { undo: Height::new(28), ..horizon(0, 0) }).unwrap();
     store.compact().unwrap();
-    assert_eq!(store.reader().count_rows("unindexed").unwrap(), 0);
+    assert_eq!(store.reader().count_rows("unindexed").unwrap(), 2, "only a rollback needs these rows");
     drop(store);
     expect_all_found(dir.open().reader(), &blocks);
 }

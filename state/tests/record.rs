@@ -20,6 +20,7 @@ fn record(generation: u64) -> SafetyRecord {
         Scheme::Ed25519,
         ValidatorSet::new(Vec::new()).unwrap(),
         root,
+        cybermesh_proto::PROTOCOL_VERSION,
     );
     SafetyRecord::fresh(&committee, Generation(generation))
 }

@@ -19,7 +19,7 @@ use cybermesh_proto::message::outbox_leaf_hash;
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_state::{Commit, InitialState, InstanceId, Owner, StateError, StateStore};
+use cybermesh_state::{Commit, InitialState, InstanceId, Owner, Rewind, StateError, StateStore};
 use cybermesh_verify::check_state;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -125,6 +125,31 @@ fn replay_into_new_store_yields_same_decision() {
             parent = Parent::of(&commit(&mut store, &first, &parent, block));
         }
         assert_eq!(parent.decision, blocks.last().unwrap().decision.hash());
+    }
+}
+
+#[test]
+fn blocks_have_the_same_results_on_a_rewound_state_and_after_a_rollback() {
+    let (first, _, blocks) = record_scenario(51, 25);
+    let dir = TestDir::new(&first);
+    let mut store = dir.open();
+    let mut parents = vec![first.parent];
+    for (number, block) in blocks.iter().enumerate() {
+        parents.push(Parent::of(&commit(&mut store, &first, &parents[number], block)));
+    }
+    let mut before = Rewind::new(store.reader());
+    for (block, parent) in blocks.iter().zip(&parents).rev() {
+        assert_eq!(before.undo_block(), Ok(Some(block.header.height)));
+        let ready = [DecodedBatch::new(&block.batch).unwrap()];
+        let applied = apply(&before, &first.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
+        assert_eq!(applied.decision, block.decision);
+    }
+    assert_eq!(before.undo_block(), Ok(None));
+    drop(before);
+    store.roll_back(Height::ZERO).unwrap();
+    let mut store = dir.open();
+    for (block, parent) in blocks.iter().zip(&parents) {
+        assert_eq!(commit(&mut store, &first, parent, block), block.decision);
     }
 }
 

@@ -47,7 +47,7 @@ fn closed_stores(rows: u64, heights: usize) -> TestDir {
 
 /// Runs a pass that restarts from its saved position after every step. The second read must confirm each
 /// failure, so it hides no false finding.
-fn pass(state: &StateReader, payload: &PayloadStore) -> Vec<Damage> {
+pub fn pass(state: &StateReader, payload: &PayloadStore) -> Vec<Damage> {
     let mut scrub = Scrub::default();
     let mut found = Vec::new();
     while !scrub.is_done() {

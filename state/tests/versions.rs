@@ -137,8 +137,8 @@ fn long_catch_up_keeps_the_certified_version_and_only_the_newest_others() {
 
 #[test]
 fn forged_undo_record_restores_no_version() {
-    // Byte 2 is in the id of the first entry, whose salt is then lost. A further byte begins a row that never ends.
-    let forgeries: [fn(&mut Vec<u8>); 2] = [|record| record[2] ^= 1, |record| record.push(0)];
+    // Byte 7 is in the id of the first entry, whose salt is then lost. A further byte begins a row that never ends.
+    let forgeries: [fn(&mut Vec<u8>); 2] = [|record| record[7] ^= 1, |record| record.push(0)];
     for forgery in forgeries {
         let dir = TestDir::new(30);
         commit_blocks(&mut dir.open(), &SHAPE, 5);

@@ -18,13 +18,13 @@ from pathlib import Path
 
 import cybermesh
 import self_test
+from cybermesh.limits import PROTOCOL_VERSION
 from cybermesh.outcomes import OUTCOMES
 from vector_suites import SUITES
 
 HERE = Path(__file__).resolve().parent
 PROTO = HERE.parents[1] / "proto"
 VECTORS = PROTO / "vectors"
-PROTOCOL_VERSION = 16
 SPLICE = {"base", "at", "remove", "insert"}
 # The pattern of a string literal that may be a refusal code.
 CODE = re.compile(r'"([a-z_]+(?:\.[a-z_]+)+)"')

@@ -139,6 +139,7 @@ def certificate(case) -> dict:
         decode_canonical(ValidatorSet, members),
         case["committee_root_height"],
         block,
+        case["committee_protocol"],
     )
     return expect(
         lambda: check(decode_canonical(WIRE_TYPES[case["type"]], bytes.fromhex(case["bytes"])), committee)

@@ -8,10 +8,11 @@ import socket
 import time
 from base64 import b64decode
 from pathlib import Path
+from secrets import token_hex
 
 from forwarder import Logged, Setup
 from sources import applied_numbers, new_gateway
-from support import SHORT, Process, assert_equal, assert_in, assert_same_list, run
+from support import SHORT, Process, assert_equal, assert_in, assert_same_list, run, until
 
 
 class Log:
@@ -143,14 +144,51 @@ def gateway_behind(setup: Setup) -> str:
     return "warned at each rotation without a quorum, read two deleted files, reported a file lost while down"
 
 
+def _journald(setup: Setup, folder: Path) -> Process:
+    """Returns a journal of its own, whose socket and files lie below `folder/run`."""
+    (folder / "run").mkdir()
+    (folder / "id").write_text("0123456789abcdef" * 2 + "\n")
+    script = "mount --bind run /run && mount --bind id /etc/machine-id && exec /lib/systemd/systemd-journald"
+    return Process(setup.logs / f"{folder.name}d.log", ["unshare", "--map-root-user", "--mount", "sh", "-c", script], cwd=folder)
+
+
+def gateway_journal_secrets(setup: Setup) -> str:
+    """A journal source waits for its reader, and leaves neither entry nor name in an event, a dead letter, its state or its log."""
+    cluster, kind, folder, marker, name = setup.cluster, "Scan.Secret.v1", setup.folder("secret-journal"), token_hex(12), token_hex(12)
+    events, address, key, store = Events(setup, kind), folder / "run/systemd/journal/socket", folder / "journal.key", folder / "persons"
+    source = f"""journal = ["--directory={folder}/run/log/journal", "SYSLOG_IDENTIFIER=detector"]
+        state = "{folder}/state"
+        begin = "oldest"
+        patterns = ["^(?<user>[^ ]+) from (?<ip>[^ ]+)"]
+        encrypt_for = "journal"
+        person = "${{record.user}}"
+        labels = {{ user = "${{record.user}}" }}"""
+    with _journald(setup, folder) as journald, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        journald.until("the journal's socket", address.exists)
+        # The first entry is too long, and becomes a dead letter.
+        for padding in ("x" * 140_000, ""):
+            sender.sendto(f"SYSLOG_IDENTIFIER=detector\nMESSAGE={name} from 11.7.0.2 {marker}{padding}\n".encode(), str(address))
+        with new_gateway(setup, "gateway-1", "-secret-journal", 4, f'[persons]\nstore = "{store}"', source=source, kind=kind) as gateway:
+            gateway.wait_for_log("gateway_not_ready")
+            cluster.cli("keys", "create", key, "--role", "reader", "--open-keys", "--periods", 2)
+            cluster.cli("reader", "set", "journal", f"{key}.pub", "--tenant", "acme", *cluster.administrators)
+            events.wait_for(gateway, 1)
+            gateway.wait_for_log("gateway_dead_letters")
+            _wait_until_finished(gateway, folder / "state")
+    [event] = until("the search", lambda: cluster.cli("event", "list", "--type", kind)["events"])
+    opened = cluster.cli("event", "why", event["event"], "--reader-key", key, "--persons", store)
+    assert_equal((opened["person"], json.loads(opened["payload"])["MESSAGE"]), (name, f"{name} from 11.7.0.2 {marker}"), "the event")
+    [sent] = events.found()
+    texts = [json.dumps(sent).encode(), b64decode(sent["payload"]), *map(Path.read_bytes, (gateway.log, folder / "state", folder / "state.dlq"))]
+    assert_equal([text for text in texts if marker.encode() in text or name.encode() in text], [], "clear text")
+    return "waited for the reader; the event decrypts, and no file of the gateway has the entry or the name"
+
+
 def gateway_journal(setup: Setup) -> str:
     """Each matching entry of a real journal becomes one event, although the gateway is killed while it works."""
     kills, size, kind, folder = 5, 400, "Scan.Journaled.v1", setup.folder("journal")
     events, state, address = Events(setup, kind), folder / "state", folder / "run/systemd/journal/socket"
-    (folder / "run").mkdir()
-    (folder / "id").write_text("0123456789abcdef" * 2 + "\n")
-    script = "mount --bind run /run && mount --bind id /etc/machine-id && exec /lib/systemd/systemd-journald"
-    journald = Process(setup.logs / "journald.log", ["unshare", "--map-root-user", "--mount", "sh", "-c", script], cwd=folder)
+    journald = _journald(setup, folder)
 
     def write(numbers, program: str = "detector") -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:

@@ -61,6 +61,7 @@ SCENARIOS = (
     gateway_secrets.gateway_secrets,
     log_sources.gateway_behind,
     log_sources.gateway_journal,
+    log_sources.gateway_journal_secrets,
     log_sources.gateway_file,
     persons.persons,
     traces.traces,
@@ -70,7 +71,7 @@ SCENARIOS = (
 )
 # A node prunes only after 2,048 heights, and a debug build says nothing about speed. The journal needs systemd's
 # programs and a mount namespace.
-LONG = ("pruned", "bench", "traces-cost", "gateway-journal")
+LONG = ("pruned", "bench", "traces-cost", "gateway-journal", "gateway-journal-secrets")
 
 
 def main(program: str, logs: str, *wanted: str) -> int:

@@ -55,11 +55,17 @@ def _persons(setup: Setup, stack: ExitStack) -> str:
     table = f'[persons]\nstore = "{server.url}"\npersons_max = 2\nkeep = "2d"\n'
     source = 'http = "/logins"\nencrypt_for = "soc"\nperson = "${record.user}"\nlabels = { user = "${record.user}" }'
     gateway = new_gateway(setup, "gateway-1", "-persons", 9, f'listen = "{address}"\n{table}', source=source, kind=KIND)
+    metrics = f"127.0.0.1:{free_port()}"
+    gateway.command += ["--metrics", metrics]
+    assert_equal(raw.get("cybermesh:persons:store"), None, "the mark before the first gateway")
     stack.enter_context(gateway).wait_for_log("gateway_listening")
+    gateway.until("the mark of a store without persons", lambda: raw.get("cybermesh:persons:store"))
     sent = [post(user)["id"] for user in (NAME, "bob", NAME.upper(), "beyond-the-limit")]
     height = cluster.applied(sent)
     entries = {key: raw.get(key) for key in raw.keys("cybermesh:persons:p-*")}
     assert_equal(len(entries), 2, "the entries of a full store")
+    with open_url(f"http://{metrics}/metrics", timeout=TIMEOUT_S) as answer:
+        assert_in('cybermesh_gateway_unstored_total{source="/logins"} 1\n', answer.read().decode(), "the metrics")
     assert_equal({round(raw.ttl(key) / 86_400) for key in raw.keys("cybermesh:persons:[np]-*")}, {2}, "the days until the expiry")
     secret = next(entry[32:64] for entry in entries.values() if entry.endswith(NAME.encode()))
     raw.save()

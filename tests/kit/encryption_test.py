@@ -221,9 +221,43 @@ def the_time_of_the_event_selects_the_key(cluster: Cluster) -> None:
     reader, now_ms, (first, second) = cluster.reader(), int(time.time() * 1000), recipients_in(cluster.home / "soc.key.pub")
     second_ms = json.loads((cluster.home / "soc.key.pub").read_text())["periods"][1]["from_ms"]
     times = now_ms, second_ms - 1, second_ms, 1, now_ms + 10 * DAY_MS
-    assert_equal([recipient(reader, created_at_ms=ms) for ms in times], [first, first, second, first, first])
+    # The second period begins in one to two days, and no time selects a period that is more than a day away.
+    for clock_ms, expected in (
+        (second_ms - DAY_MS - 1000, [first] * 5),
+        (second_ms - DAY_MS + 1000, [first, first, second, first, first]),
+        (second_ms + DAY_MS - 1000, [first, first, second, second, second]),
+        (second_ms + DAY_MS + 1000, [second] * 5),
+    ):
+        clock = SimpleNamespace(time=lambda: clock_ms / 1000, monotonic=time.monotonic)
+        with patch("cybermesh.readers.time", clock), patch("cybermesh.readers.AGE_S_MAX", 10**9):
+            assert_equal([recipient(reader, created_at_ms=ms) for ms in times], expected, f"at {clock_ms}")
     assert_equal(recipient(reader, tenant="globex"), "reader.no_key", "an event of another tenant")
     assert_equal(recipient(reader, custody=[{"note": "covers the clear payload"}]), "event.field")
+
+
+def slow_node_is_not_asked_next(cluster: Cluster) -> None:
+    for slow_s, expected in ((3600, 2), (-1, 1)):
+        asked = []
+        with lying_node(cluster, lambda proof: asked.append(proof) or proof) as node:
+            with patch("cybermesh.readers.SLOW_S", slow_s), patch("cybermesh.readers.REFRESH_S", -1):
+                reader = cluster.reader(nodes=[node, *cluster.urls])
+                assert_equal(recipient(reader), recipient(reader))
+        assert_equal(len(asked), expected, "the questions to the first node")
+
+
+def copy_of_another_stream_moves_no_number(cluster: Cluster) -> None:
+    keys = open_key_file(cluster.key)
+    kid = keys.key_list.kid()
+    bundles = [sign_bundle([event_from_fields(FINDING | place, kid)], keys) for place in ({"seq": 7}, {"stream": 1, "seq": 2**62})]
+    assert_equal(SignedProducer._newest_own(SimpleNamespace(keys=keys), bundles, 0), 7)
+
+
+def unknown_demand_requires_all_signatures(cluster: Cluster) -> None:
+    keys = open_key_file(cluster.key)
+    seal = Bundle.decode(sign_bundle([event_from_fields(FINDING | {"seq": 1}, keys.key_list.kid())], keys)).seal
+    seal.halves = seal.halves[:1]
+    results = [result_of(lambda: seal.verify(keys.key_list, demand)) for demand in (2, 1, None, "whole")]
+    assert_equal(results, [None] + ["authn.deny.half_missing"] * 3)
 
 
 def forged_row_is_refused_and_the_next_node_serves(cluster: Cluster) -> None:
@@ -278,6 +312,9 @@ def main() -> int:
         no_language_signs_for_an_unknown_reader,
         producer_stores_and_sends_only_ciphertexts,
         the_time_of_the_event_selects_the_key,
+        slow_node_is_not_asked_next,
+        copy_of_another_stream_moves_no_number,
+        unknown_demand_requires_all_signatures,
         forged_row_is_refused_and_the_next_node_serves,
         stale_row_is_refused_and_a_replaced_key_never_returns,
     )

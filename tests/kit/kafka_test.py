@@ -14,7 +14,7 @@ import sys
 import tempfile
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -22,11 +22,13 @@ from unittest.mock import patch
 import confluent_kafka as client
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from cybermesh.__main__ import main as run_command
 from cybermesh.bundle import Bundle
 from cybermesh.kafka import SignedProducer, _reader, _up_to, follow, follow_records
 from cybermesh.keyring import from_seeds
 from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord, RecordVerifier
 from cybermesh.refusal import Refusal
+from cybermesh.rules import follow_rules
 from cybermesh.saved import read_saved
 from cybermesh.schema import decode_canonical
 from cybermesh.seqs import Seqs
@@ -77,6 +79,7 @@ def main() -> int:
         expired_proofs_and_partitions_are_gaps,
         records_after_their_commits_record_are_no_gap,
         records_just_before_their_commits_record_are_applied,
+        only_a_certified_upgrade_stops_the_consumer,
         the_agent_denies,
         the_agent_blocks_a_quarantine,
     )
@@ -258,8 +261,15 @@ def twenty_kills_lose_and_duplicate_nothing(_settings: dict, folder: Path) -> No
     inner.flush()
 
 
-def _vector() -> dict:
-    return json.loads(VECTORS.read_text(encoding="utf-8"))["cases"][0]
+def _vector(name: str | None = None) -> dict:
+    """Returns the case of this name, or the first one."""
+    cases = {case["name"]: case for case in json.loads(VECTORS.read_text(encoding="utf-8"))["cases"]}
+    for case in cases.values():
+        for field, splice in case.items():
+            if isinstance(splice, dict) and "base" in splice:
+                base, at = cases[splice["base"]][field], 2 * splice["at"]
+                case[field] = base[:at] + splice["insert"] + base[at + 2 * splice["remove"] :]
+    return cases[name or next(iter(cases))]
 
 
 def _publish(settings: dict, records) -> None:
@@ -383,6 +393,41 @@ def records_just_before_their_commits_record_are_applied(_settings: dict, _folde
         found = next(follow_records(settings, records))
     assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])
     inner.flush()
+
+
+def only_a_certified_upgrade_stops_the_consumer(_settings: dict, folder: Path) -> None:
+    """A record that claims a newer format stops nothing. After the upgrade, the rules stay and no record is refused."""
+    inner, broker = _mock_broker()
+    case = _vector("an upgrade to a newer version")
+    settings = {"bootstrap.servers": broker, "log_level": 0}
+    genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
+    kept = [(one, value) for one, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
+    # The third byte of a commits record is the format of its decision.
+    claim = kept[0][1][:2] + b"\x03" + kept[0][1][3:]
+    _publish(settings, [(COMMITS, claim), *kept[:4]])
+    records, rules = follow(settings, genesis, chain, [POLICY[0]]), follow_rules(settings, genesis, chain, [])
+    assert_equal([(read.status, read.number) for read in next(records)], [(NEXT, 1)])
+    before = next(rules)
+    _publish(settings, kept[4:])
+    deadline, later, code = time.monotonic() + TIMEOUT_S, [], None
+    try:
+        while time.monotonic() < deadline:
+            later += next(records)
+    except Refusal as refusal:
+        code = refusal.code
+    assert_equal((code, later), ("protocol.too_new", []))
+    with patch("cybermesh.rules.log") as log:
+        while not log.error.called and time.monotonic() < deadline:
+            assert_equal(next(rules), before)
+    assert_equal((len(before), log.error.called), (1, True))
+    inner.flush()
+
+    (folder / "upgraded.cbor").write_bytes(genesis)
+    (folder / "upgraded").write_bytes(bytes.fromhex(case["bytes"]))
+    with redirect_stdout(io.StringIO()) as printed:
+        files = [str(folder / name) for name in ("upgraded.cbor", "upgraded")]
+        exit_code = run_command(["verify-records", *files, "--genesis", case["chain"]])
+    assert_equal((exit_code, printed.getvalue().startswith("too new: protocol.too_new")), (7, True))
 
 
 def the_agent_denies(settings: dict, folder: Path) -> None:

@@ -22,11 +22,12 @@ from effects_tests import (
     tenants,
     traces,
     verdicts,
+    versions,
     windows,
 )
 
 MODULES = kinds, windows, findings, subjects, verdicts, automatic, requested, tenants, rights, agents
-MODULES += specification, traces
+MODULES += versions, specification, traces
 
 
 def cases(module):

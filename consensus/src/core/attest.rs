@@ -1,4 +1,4 @@
-//! Attests results (R17), and counts attestations, which are the second vote (R7).
+//! Attests results (R17, R18), and counts attestations, which are the second vote (R7).
 //!
 //! ```text
 //!   result ─▶ sign ─▶ persist the record ─▶ send, count ─ q equal attestations ─▶ decided, certified
@@ -7,32 +7,36 @@
 //! A validator attests the result of every decided block, also during catch-up, unless it knows a certificate
 //! at or above that height. A validator also attests an early result, unless it has timed out the block's view
 //! or a later one. Another block of that height may be decided instead, so the core counts and compares
-//! attestations by view.
+//! attestations by view. An author may correct its result after a bad build, so each of its results counts on its
+//! own, and a replayed old attestation displaces none.
 //!
 //! # Limits
 //!
 //! The core signs and collects attestations for [`HEIGHTS_AHEAD`] heights above the newest certificate, and
-//! keeps [`VIEWS_PER_HEIGHT`] views for each author and height, and the view of the local result. Each
+//! keeps [`OTHERS_PER_HEIGHT`] attestations for each author and height, besides that of the local result. Each
 //! author resends its lowest and its newest uncertified attestation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
-    Attestation, AttestationStatement, Decision, DecisionCertificate, Evidence, Pair, QuorumSignatures,
+    Attestation, AttestationStatement, Decision, DecisionCertificate, IndexSet, QuorumSignatures,
 };
-use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{Height, ValidatorIndex, View};
+use cybermesh_proto::planted::{Fault, planted, reached};
+use cybermesh_proto::wire::List;
+use cybermesh_proto::{DecisionHash, Digest, Height, ValidatorIndex, View};
 
 use super::Core;
 use crate::effect::{Alarm, Effect, Halt, Outbound};
 use crate::input::Peer;
-use crate::invariants::{equivocates, may_attest};
+use crate::invariants::may_attest;
+use crate::pledge::{Pledge, Standing};
 
 /// The collection window in heights. Twice 2K covers every validator within the ordering bound of R14.
 const HEIGHTS_AHEAD: u64 = 128;
-/// The 4 newest views of an author and height are kept. An honest author has one, or two after a view change.
-const VIEWS_PER_HEIGHT: usize = 4;
+/// The 4 attestations of an author and height with the newest views are kept. An honest author has one, and another
+/// after a view change or a rollback.
+const OTHERS_PER_HEIGHT: usize = 4;
 
 /// The uncertified local results, and the attestations of the heights above the newest certificate.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
@@ -41,11 +45,13 @@ pub(super) struct Attestations {
     results: BTreeMap<Height, (Decision, AttestationStatement)>,
     /// The attestations that this node has sent.
     own: BTreeMap<View, Attestation>,
-    collected: BTreeMap<(View, ValidatorIndex), Attestation>,
+    collected: BTreeMap<(View, ValidatorIndex, DecisionHash), Attestation>,
     /// The newest view with q equal attestations.
     attested: View,
-    /// The newest height at which more than f validators attested a different result.
-    pub(super) contradicted: Height,
+    /// The heights of the results that more than f validators contradict.
+    pub(super) contradicted: BTreeSet<Height>,
+    /// The height at which the local result differs from the pledge.
+    pub(super) abstains: Option<Height>,
 }
 
 impl Attestations {
@@ -75,11 +81,13 @@ impl Attestations {
 
     pub(super) fn drop_result(&mut self, height: Height) {
         self.results.remove(&height);
+        self.contradicted.remove(&height);
     }
 
     /// Drops all entries that a certificate of `height` covers.
     pub(super) fn drop_up_to(&mut self, height: Height) {
         self.results.retain(|at, _| *at > height);
+        self.contradicted.retain(|at| *at > height);
         self.own.retain(|_, own| own.statement.height > height);
         self.collected.retain(|_, signed| signed.statement.height > height);
     }
@@ -89,9 +97,14 @@ impl Attestations {
         self.results.get(&statement.height).filter(|(_, own)| own.view == statement.view)
     }
 
+    /// Returns whether `statement` names the local result.
+    pub(super) fn agrees(&self, statement: &AttestationStatement) -> bool {
+        self.results.get(&statement.height).is_some_and(|(_, own)| own == statement)
+    }
+
     fn of_view(&self, view: View) -> impl Iterator<Item = &Attestation> {
-        let first = ValidatorIndex::default();
-        self.collected.range((view, first)..(view.next(), first)).map(|(_, signed)| signed)
+        let first = |view| (view, ValidatorIndex::default(), DecisionHash(Digest::ZERO));
+        self.collected.range(first(view)..first(view.next())).map(|(_, signed)| signed)
     }
 
     fn equal_to<'a>(&'a self, statement: &'a AttestationStatement) -> impl Iterator<Item = &'a Attestation> {
@@ -100,7 +113,7 @@ impl Attestations {
 
     /// Returns the statement of this view that `quorum` validators have attested.
     pub(super) fn quorum(&self, view: View, quorum: usize) -> Option<&AttestationStatement> {
-        // The last `quorum` − 1 authors alone are no quorum, so only the earlier authors are candidates.
+        // The last `quorum` − 1 attestations alone are no quorum, so only the earlier ones are candidates.
         let candidates = self.of_view(view).count().checked_sub(quorum)?.saturating_add(1);
         let mut statements = self.of_view(view).take(candidates).map(|signed| &signed.statement);
         statements.find(|statement| self.equal_to(statement).count() >= quorum)
@@ -113,21 +126,24 @@ impl Attestations {
         Some(DecisionCertificate { epoch, view, height, decision, attestations })
     }
 
-    /// Inserts an attestation, and drops the author's oldest view of that height beyond the limit. The view of
-    /// the local result stays, because the last block of an epoch can get no other certificate.
-    fn insert(&mut self, attestation: Attestation) {
+    /// Inserts an attestation, and returns whether it is new. The author's oldest view of that height beyond the limit
+    /// is dropped. The local result stays, because the last block of an epoch can get no other certificate.
+    fn insert(&mut self, attestation: Attestation) -> bool {
         let author = attestation.author;
-        let height = attestation.statement.height;
-        self.collected.insert((attestation.statement.view, author), attestation);
-        let same = |signed: &Attestation| {
-            signed.author == author
-                && signed.statement.height == height
-                && self.result_for(&signed.statement).is_none()
+        let AttestationStatement { view, height, decision, .. } = attestation.statement;
+        if self.collected.contains_key(&(view, author, decision)) {
+            return false;
+        }
+        self.collected.insert((view, author, decision), attestation);
+        let is_other = |signed: &Attestation| {
+            signed.author == author && signed.statement.height == height && !self.agrees(&signed.statement)
         };
-        let excess = self.collected.iter().rev().filter(|(_, signed)| same(signed)).nth(VIEWS_PER_HEIGHT);
+        let excess =
+            self.collected.iter().rev().filter(|(_, signed)| is_other(signed)).nth(OTHERS_PER_HEIGHT);
         if let Some((&slot, _)) = excess {
             self.collected.remove(&slot);
         }
+        true
     }
 }
 
@@ -145,29 +161,68 @@ impl Core {
 
     /// R17: requests the attestation of each uncertified result that the record permits.
     pub(super) fn try_attest(&mut self) {
-        if self.me.is_none() || (planted(Fault::AttestOnlyLive) && self.fetch.is_behind()) {
+        if self.halted || self.me.is_none() || (planted(Fault::AttestOnlyLive) && self.fetch.is_behind()) {
             return;
         }
-        let uncovered = self.attestations.results.range(self.certificates.known().next()..);
-        let statements = uncovered.map(|(_, (_, statement))| statement);
-        let within_window = statements.take_while(|statement| statement.height <= self.window_end());
-        let due: Vec<_> = within_window.filter(|statement| self.is_due(statement)).cloned().collect();
-        for statement in due {
-            // R17: another build or a damaged state must not make an honest validator equivocate.
-            if let Some(last) = &self.safety.record().last_attestation
-                && last.statement.view == statement.view
-                && last.statement != statement
-            {
-                let attested = last.statement.decision;
-                return self.halt(Halt::ResultChanged {
-                    height: statement.height,
-                    own: statement.decision,
-                    attested,
-                });
-            }
-            let sign = self.safety.attest(statement);
-            self.push(sign);
+        let standing = self.standing();
+        if let Some(height) = standing.changed()
+            && self.attestations.abstains.is_none()
+        {
+            reached(18);
+            self.push(Effect::Alarm(Alarm::Abstains(height)));
         }
+        self.attestations.abstains = standing.changed();
+        let uncovered = self.attestations.results.range(self.certificates.known().next()..);
+        let due: Vec<_> = uncovered
+            .take_while(|(height, _)| **height <= self.window_end())
+            .filter(|(_, (_, statement))| self.keeps_pledge(standing, statement) && self.is_due(statement))
+            .map(|(_, (decision, statement))| (statement.clone(), self.vouched_by(decision, statement)))
+            .collect();
+        for (statement, vouched) in due {
+            self.out.extend(self.safety.attest(statement, vouched));
+        }
+    }
+
+    /// Returns the pledge, unless the record is of a later epoch.
+    pub(super) fn pledge(&self) -> Option<&Pledge> {
+        let record = self.safety.record();
+        record.pledge.as_ref().filter(|_| record.epoch == self.epoch())
+    }
+
+    /// R18: compares the local results with the pledge.
+    fn standing(&self) -> Standing {
+        // R18: only a certificate of the node's own result releases the validator, not a certificate above it.
+        let Some(pledge) = self.pledge().filter(|pledge| self.ledger.certified() < pledge.top()) else {
+            return Standing::Free;
+        };
+        // The ledger drops results below an anchor, certified or not. Every uncertified result is here.
+        let results = &self.attestations.results;
+        let next = results.get(&pledge.height.next());
+        let base = match next {
+            Some((decision, _)) => Some(decision.previous),
+            None if pledge.height > self.ledger.applied() => None,
+            None => results.get(&pledge.height).map(|(_, statement)| statement.decision),
+        };
+        pledge.standing(base, next.map(|(_, statement)| statement))
+    }
+
+    fn keeps_pledge(&self, standing: Standing, statement: &AttestationStatement) -> bool {
+        if planted(Fault::OnlyChangedAttestationSkipped) {
+            let last = self.safety.record().last_attestation.as_ref();
+            return last
+                .is_none_or(|last| last.statement.view != statement.view || last.statement == *statement);
+        }
+        standing.permits(statement.height) || planted(Fault::PledgeIgnored)
+    }
+
+    /// R18: returns the pledge of one attestation. An early result builds on the result of the newest decided block.
+    fn vouched_by(&self, result: &Decision, statement: &AttestationStatement) -> Pledge {
+        let AttestationStatement { view, height, decision, .. } = *statement;
+        if height <= self.ledger.applied() {
+            return Pledge { height, block: result.block, decision, early: List::default() };
+        }
+        let early = List::from([(view, decision)]);
+        Pledge { height: self.ledger.applied(), block: self.tree.root().id, decision: result.previous, early }
     }
 
     fn is_due(&self, statement: &AttestationStatement) -> bool {
@@ -190,15 +245,15 @@ impl Core {
         }
     }
 
-    /// Resends the lowest and the newest attestation that can still be certified, and returns whether there
-    /// was any.
+    /// Resends the lowest and the newest attestation that this node can still see certified, and returns whether
+    /// there was any.
     ///
     /// Every peer has reached the lowest height or has a certificate above it. The newest attestation
     /// reflects the progress of the cluster.
     pub(super) fn resend_attestations(&mut self) -> bool {
-        let is_live = |own: &&Attestation| {
-            own.statement.height > self.ledger.applied()
-                || self.attestations.result_for(&own.statement).is_some()
+        let is_live = |own: &&Attestation| match self.attestations.result_for(&own.statement) {
+            Some((_, local)) => *local == own.statement,
+            None => own.statement.height > self.ledger.applied(),
         };
         let mut live = self.attestations.own.values().filter(is_live).cloned();
         let ends = [live.next(), live.next_back()];
@@ -235,28 +290,27 @@ impl Core {
 
     fn collect(&mut self, attestation: Attestation) {
         let statement = attestation.statement.clone();
-        match self.attestations.collected.get(&(statement.view, attestation.author)) {
-            None if statement.height <= self.window_end() => self.attestations.insert(attestation),
-            // R11
-            Some(first) if equivocates(first, &attestation) => {
-                let pair = Pair::new(first.clone(), attestation);
-                return self.report_equivocation(Evidence::Attestations(pair));
-            }
-            _ => return,
+        if statement.height <= self.window_end() && self.attestations.insert(attestation) {
+            self.compare_result(statement.height);
+            self.count_attestations(&statement);
         }
-        self.compare_result(statement.height);
-        self.count_attestations(&statement);
     }
 
-    /// Raises an alarm if more than f validators contradict the local result. At least one of these
-    /// validators is honest, so the operator is warned before a quorum forms.
+    /// R18: notes whether more than f validators have attested other results of a block, and not the local one. At
+    /// least one of these validators is honest, so the operator is warned before a quorum forms.
     fn compare_result(&mut self, height: Height) {
         let Some((_, own)) = self.attestations.results.get(&height) else { return };
-        let conflicting = self.attestations.of_view(own.view).filter(|signed| signed.statement != *own);
-        if conflicting.count() > self.committee.set.f() && self.attestations.contradicted < height {
-            self.attestations.contradicted = height;
+        let all: IndexSet = self.attestations.of_view(own.view).map(|signed| signed.author).collect();
+        // R18
+        if all.len().saturating_sub(self.attestations.equal_to(own).count()) <= self.committee.set.f() {
+            self.attestations.contradicted.remove(&height);
+            return;
+        }
+        if self.attestations.contradicted.is_empty() {
+            reached(18);
             self.push(Effect::Alarm(Alarm::Contradicted(height)));
         }
+        self.attestations.contradicted.insert(height);
     }
 
     /// Acts on q attestations of `statement`. If the block is applied, the core builds the certificate, or

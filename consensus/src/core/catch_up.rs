@@ -66,6 +66,13 @@ impl CatchUp {
         self.rounds = 0;
     }
 
+    pub(super) fn end_tick(&mut self) {
+        self.ticking = false;
+        self.open.clear();
+        self.exhausted.clear();
+        self.answered.clear();
+    }
+
     pub(super) fn enter_epoch(&mut self) {
         self.open.clear();
         self.exhausted.clear();
@@ -124,11 +131,7 @@ impl Core {
 
     /// Resets the rate limits and retries open requests with the next validator.
     pub(super) fn on_retry_timer(&mut self) {
-        let state = &mut self.catch_up;
-        state.ticking = false;
-        state.open.clear();
-        state.exhausted.clear();
-        state.answered.clear();
+        self.catch_up.end_tick();
         self.reset_report_limit();
         self.retry_fetch();
         let open = self.recovery_is_pending() || self.fetch.is_behind();

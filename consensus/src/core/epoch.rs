@@ -1,12 +1,13 @@
 //! Epoch changes (R10).
 //!
 //! ```text
-//!   the result of block R names a new validator set ─▶ later blocks of this epoch are void
+//!   the result of block R names new validators or a new version ─▶ later blocks of this epoch are void
 //!        ─▶ the old set certifies R's decision ─▶ next epoch: R is the root at view 0, views start at 1
 //! ```
 //!
 //! A node enters the next epoch only after R is applied and its certificate is on disk. One write of the
-//! safety record makes the change. After that write, the node signs nothing for the old epoch.
+//! safety record makes the change. After that write, the node signs nothing for the old epoch. A node that does not
+//! support the new epoch's version stops there, and a newer program continues from the same stores.
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ use super::certificates::SharedCertificate;
 use super::fetch::Fetch;
 use super::propose::Proposing;
 use super::{Core, view_of};
-use crate::effect::Effect;
-use crate::input::Peer;
+use crate::effect::{Effect, Halt};
+use crate::input::{Input, Message, Peer, Timer};
 use crate::pacemaker::Pacemaker;
 use crate::tally::Tally;
 use crate::tree::{BlockInfo, Tree};
@@ -106,9 +107,34 @@ impl Core {
         self.announce_unlinked();
         let view = view_of(self.safety.record(), &committee);
         self.pacemaker = Pacemaker::new(committee.epoch, view, View::ZERO);
+        if self.needs_upgrade() {
+            return self.push(Effect::Halt(Halt::UpgradeNeeded { version: committee.protocol }));
+        }
         self.arm_view();
         self.begin_recovery_check();
         self.want_missing();
+    }
+
+    /// R10: returns whether this program does not support the protocol version of the epoch.
+    pub(super) fn needs_upgrade(&self) -> bool {
+        // R10
+        !self.config.supported.contains(self.committee.protocol)
+    }
+
+    /// R10: handles an input while the node needs an upgrade. A peer in an older epoch keeps sending heartbeats or
+    /// catch-up requests, and may find the epoch change nowhere else.
+    pub(super) fn serve_old_epochs(&mut self, input: Input) {
+        let (from, epoch) = match input {
+            Input::Message { from, message: Message::Heartbeat(heartbeat) } => {
+                (from, heartbeat.get().statement.epoch)
+            }
+            Input::Message { from, message: Message::CatchUpRequest(position) } => (from, position.epoch),
+            Input::Timer(Timer::Retry) => return self.catch_up.end_tick(),
+            _ => return,
+        };
+        if epoch < self.epoch() {
+            self.answer_old_epoch(from, epoch);
+        }
     }
 
     /// R16: returns whether `epoch` differs from the current epoch. A sender in an older epoch gets the epoch

@@ -143,8 +143,9 @@ pub struct GossipLimiter {
     forwarded: BTreeMap<Slot, TimeUs>,
 }
 
-/// The epoch and view, the topic, whether the message is an attestation, and its author. A certificate has no author.
-type Slot = ((Epoch, View), Kind, bool, Option<ValidatorIndex>);
+/// The epoch and view, the topic, whether an attestation names the local result, and the author. A certificate has no
+/// author. An author's replayed attestation thus never takes the slot of its corrected one.
+type Slot = ((Epoch, View), Kind, Option<bool>, Option<ValidatorIndex>);
 
 impl GossipLimiter {
     /// Returns whether the node forwards a message that has arrived as the gossiped kind `topic`.
@@ -157,7 +158,11 @@ impl GossipLimiter {
         while let Some(slot) = self.forwarded.first_entry().filter(|slot| slot.key().0 < oldest) {
             slot.remove();
         }
-        let slot = ((epoch, view), topic, matches!(message, Message::Attestation(_)), author);
+        let agrees = match message {
+            Message::Attestation(attestation) => Some(core.attestations.agrees(&attestation.get().statement)),
+            _ => None,
+        };
+        let slot = ((epoch, view), topic, agrees, author);
         let is_recent = |at: &TimeUs| at.get().abs_diff(core.clock.get()) < micros(core.config.resend) / 2;
         if self.forwarded.get(&slot).is_some_and(is_recent) {
             return false;

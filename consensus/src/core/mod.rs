@@ -47,7 +47,7 @@ use crate::effect::{Effect, Halt, Misbehaviour, Outbound, Recipient};
 use crate::input::{Input, Message, Peer, SignedStatement, Timer};
 use crate::pace::Pace;
 use crate::pacemaker::Pacemaker;
-use crate::record::{Generation, SafetyRecord};
+use crate::record::{Generation, RecordState, SafetyRecord};
 use crate::rotation::Quarantine;
 use crate::safety::{Released, Safety};
 use crate::tally::{ReportedEvidence, Tally};
@@ -127,14 +127,18 @@ pub struct CollectionSizes {
 impl Core {
     /// Processes one input and returns the effects that the driver must perform, in order.
     ///
-    /// After [`Effect::Halt`], the core ignores all inputs.
+    /// After [`Effect::Halt`], the core ignores all inputs, except as [`Halt::UpgradeNeeded`] describes.
     #[must_use]
     pub fn step(&mut self, input: Input) -> Vec<Effect> {
         if self.halted {
             return Vec::new();
         }
-        self.handle(input);
-        if !self.halted {
+        if self.needs_upgrade() {
+            self.serve_old_epochs(input);
+        } else {
+            self.handle(input);
+        }
+        if !self.halted && !self.needs_upgrade() {
             self.make_progress();
         }
         core::mem::take(&mut self.out)
@@ -290,10 +294,17 @@ impl Core {
         (root.view, root.height, root.id)
     }
 
-    /// Returns the uncertified height at which more than f validators have attested another result than this node.
+    /// Returns the lowest uncertified height at which more than f validators attest another result than this node (R18).
     #[must_use]
     pub fn contradicted(&self) -> Option<Height> {
-        Some(self.attestations.contradicted).filter(|height| *height > self.ledger.certified())
+        self.attestations.contradicted.first().copied()
+    }
+
+    /// Returns the height at which this validator has attested another result than it has now. The validator attests
+    /// nothing until a certificate covers its attestations, or an operator rolls the node back (R18).
+    #[must_use]
+    pub fn abstains(&self) -> Option<Height> {
+        self.attestations.abstains
     }
 
     /// Returns whether a vote is surplus: its view has just ended with a QC.
@@ -314,6 +325,13 @@ impl Core {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.may_sign()
+    }
+
+    /// Returns whether the current view is within the fence, so that the other validators must pass it alone (R15).
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        let record = self.safety.record();
+        record.state == RecordState::Fenced && self.view() <= record.fence
     }
 
     /// Returns whether this node has the blocks and results needed to validate a proposal on its newest QC.

@@ -135,7 +135,8 @@ impl Core {
         let pause = match self.demand() {
             Some(_) => Some(self.config.busy_block),
             None if self.may_miss_payload() => Some(self.config.busy_block),
-            None if self.is_settled() => None,
+            // R18: further blocks would only lengthen the uncertified tail.
+            None if self.is_settled() || self.contradicted().is_some() => None,
             None => Some(self.config.settling_block),
         };
         if pause == self.proposing.pause
@@ -175,7 +176,7 @@ impl Core {
         self.proposing.nothing_to_order = false;
     }
 
-    /// R14: leaders put no payload above anchor + K, and none after the epoch's last block.
+    /// R14, R18: leaders put no payload above anchor + K, after the epoch's last block, or above a contradicted result.
     pub(super) fn payload_is_allowed(&self, parent: &BlockInfo) -> bool {
         // R14
         let anchor = self.anchor_on(parent).height;
@@ -183,7 +184,7 @@ impl Core {
         if !fits {
             reached(14);
         }
-        fits && self.epoch_end.is_none()
+        fits && self.epoch_end.is_none() && self.contradicted().is_none()
     }
 
     fn request_payload(&mut self, parent: &BlockInfo) {

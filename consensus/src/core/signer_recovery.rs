@@ -23,9 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
-    Attestation, DecisionCertificate, EntryCertificate, OwnStatements, OwnStatementsRequest,
-    ProposalStatement, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest, Signed, Slotted, Tc,
-    TimeoutStatement, Vote,
+    Attestation, AttestationStatement, DecisionCertificate, EntryCertificate, OwnStatements,
+    OwnStatementsRequest, ProposalStatement, Qc, RecoveryReport, RecoveryReportStatement, RecoveryRequest,
+    Signed, Slotted, Tc, TimeoutStatement, Vote,
 };
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::planted::{Fault, planted, reached};
@@ -390,16 +390,22 @@ impl Core {
 
     pub(super) fn check_own_attestation(&mut self, signed: &Attestation) {
         if Some(signed.author) == self.me {
-            self.check_covered(&signed.statement, |record| &record.last_attestation);
+            self.check_attested(&signed.statement);
         }
     }
 
     /// R15: checks this node's signature inside a decision certificate against the record.
     pub(super) fn check_own_attestation_in(&mut self, certificate: &DecisionCertificate) {
         if self.me.is_some_and(|me| certificate.attestations.signers.contains(me)) {
-            self.check_covered(&certificate.statement(self.committee.chain), |record| {
-                &record.last_attestation
-            });
+            self.check_attested(&certificate.statement(self.committee.chain));
+        }
+    }
+
+    /// R15: the record covers every result of its newest attested view, because the node may have corrected one.
+    fn check_attested(&mut self, shown: &AttestationStatement) {
+        let last = self.safety.record().last_attestation.as_ref();
+        if last.is_none_or(|last| (last.statement.epoch, last.statement.view) != (shown.epoch, shown.view)) {
+            self.check_covered(shown, |record| &record.last_attestation);
         }
     }
 

@@ -16,8 +16,8 @@
 //! - With a record of a later epoch, the core signs no statement until it has entered that epoch.
 //! - A snapshot contains no record, so a lost record stays lost until q peers have reported (R15).
 //!
-//! The core may attest a height above H a second time. Execution is deterministic, so the statement is the
-//! same. The core neither votes for nor refuses a block whose anchor is older than its oldest decision (R14).
+//! The core may attest a height above H a second time, and the pledge ensures that the statement is the
+//! same (R18). The core neither votes for nor refuses a block whose anchor is older than its oldest decision (R14).
 //! Honest leaders name H or a later anchor once they have H's certificate, which R16 gives them.
 
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ use super::pruned::Floors;
 use super::signer_recovery::SignerRecovery;
 use super::{Core, view_of};
 use crate::config::Config;
-use crate::effect::{Alarm, Effect};
+use crate::effect::{Alarm, Effect, Halt};
 use crate::input::Timer;
 use crate::pace::Pace;
 use crate::pacemaker::Pacemaker;
@@ -94,8 +94,11 @@ pub struct Start {
     pub uncertified: Vec<Decision>,
     /// The next validators, if the newest applied decision ends the epoch and this node has not left it.
     pub next: Option<ValidatorSet>,
-    /// The newest certificate of an applied height with its decision, or `None` at the genesis.
+    /// The newest certificate of an applied result with that decision, or `None` at the genesis.
     pub certified: Option<Box<(Decision, DecisionCertificate)>>,
+    /// The halt that a stored certificate demands, because it names another result than the node has applied. A
+    /// certificate can reach the disk before its result, and another program can then execute the block.
+    pub diverged: Option<Halt>,
     /// The applied headers of this epoch's last 11 leader windows and the newest header before them,
     /// ascending.
     pub past: Vec<Header>,
@@ -143,6 +146,7 @@ impl Start {
             uncertified: Vec::new(),
             next: None,
             certified: None,
+            diverged: None,
             past: Vec::new(),
             quarantines: Vec::new(),
             due: None,
@@ -154,7 +158,11 @@ impl Start {
 impl Core {
     /// Creates a core and returns it with its first effects.
     #[must_use]
-    pub fn start(start: Start) -> (Self, Vec<Effect>) {
+    pub fn start(mut start: Start) -> (Self, Vec<Effect>) {
+        let diverged = start.diverged.take();
+        if diverged.is_some() || !start.config.supported.contains(start.committee.protocol) {
+            start.blocks.clear();
+        }
         let committee = Arc::new(start.committee.clone());
         let mut safety = Safety::new(initial_record(&start, &committee));
         // R8: the record is written again, because it may never have been synced. The epoch may also have
@@ -172,7 +180,13 @@ impl Core {
         if core.safety.record().state == RecordState::Lost {
             core.push(Effect::Alarm(Alarm::SafetyRecordLost));
         }
-        core.begin();
+        match diverged {
+            Some(halt) => core.halt(halt),
+            None if core.needs_upgrade() => {
+                core.push(Effect::Halt(Halt::UpgradeNeeded { version: core.committee.protocol }));
+            }
+            None => core.begin(),
+        }
         let effects = core::mem::take(&mut core.out);
         (core, effects)
     }

@@ -319,6 +319,10 @@ impl Core {
         if self.safety.record().high_qc.block == id {
             self.certify(id);
         }
+        // R18: the block was decided before a restart, and the validator attests nothing until it has the result again.
+        if self.pledge().is_some_and(|pledge| pledge.block == id) {
+            self.decide(id);
+        }
         self.decide_target();
         true
     }

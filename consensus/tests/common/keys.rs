@@ -60,7 +60,7 @@ pub fn committee_with(n: usize, keys: &dyn Keys) -> Committee {
     let header = first_header();
     let root = EpochRoot { height: header.height, block: header.id() };
     let set = ValidatorSet::new((0..n).map(|number| keys.member(number)).collect()).unwrap();
-    Committee::new(CHAIN, Epoch::ZERO, keys.scheme(), set, root)
+    Committee::new(CHAIN, Epoch::ZERO, keys.scheme(), set, root, cybermesh_proto::PROTOCOL_VERSION)
 }
 
 pub fn signed(what: ToSign, author: usize) -> SignedStatement {

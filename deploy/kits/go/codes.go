@@ -13,6 +13,19 @@ import (
 	"fmt"
 )
 
+// ProtocolVersion is the newest protocol version that the module can verify.
+const ProtocolVersion = 17
+
+// TooNew is the code of an input that needs a newer module. Such an input is neither verified nor refuted.
+const TooNew = "protocol.too_new"
+
+func checkNotTooNew(version uint32) error {
+	if version > ProtocolVersion {
+		return refuse(TooNew, "protocol version %d is too new; upgrade this module", version)
+	}
+	return nil
+}
+
 // Refusal says why an input is invalid.
 type Refusal struct {
 	// Code is a stable name from docs/reference/codes.md.
@@ -58,6 +71,7 @@ var outcomes = map[Outcome]string{
 	48: "governance.parameter", 49: "governance.too_often", 50: "governance.stale_revision",
 	51: "governance.role_fixed", 52: "governance.role_unknown", 53: "governance.role_cycle",
 	54: "governance.role_limit", 55: "governance.policy", 56: "governance.reader",
+	57: "governance.upgrade_old", 58: "governance.upgrade_unsupported",
 	60: "redrive.applied", 61: "redrive.proof",
 	62: "redrive.repeated", 63: "redrive.attempt", 65: "redrive.rejected", 66: "redrive.full",
 	70: "evidence.applied", 71: "evidence.repeated", 72: "evidence.epoch", 80: "report.applied", 81: "report.stale",

@@ -8,6 +8,7 @@ import (
 )
 
 const (
+	decisionFormat        = 2
 	schemeHybrid          = 2
 	ed25519Bytes          = 64
 	hybridBytes           = ed25519Bytes + 3309
@@ -41,19 +42,21 @@ type decision struct {
 	AuditLog                               tree
 	Outbox                                 outbox
 	ValidatorSetHash, NextValidatorSetHash Hash
-	ProtocolVersion                        uint32
+	ProtocolVersion, NextProtocolVersion   uint32
 }
 
 func (d *decision) hash() Hash { return tagged("decision", canonical(d)) }
 
-func (d *decision) endsEpoch() bool { return d.NextValidatorSetHash != d.ValidatorSetHash }
-
-func checkVersion(version uint16) error {
-	if version != 1 {
-		return refuse("wire.version", "the format has version %d, which needs a newer verifier", version)
-	}
-	return nil
+func (d *decision) endsEpoch() bool {
+	return d.NextValidatorSetHash != d.ValidatorSetHash || d.NextProtocolVersion != d.ProtocolVersion
 }
+
+func (d *decision) UnmarshalCBOR(data []byte) error {
+	type fields decision
+	return decodeVersioned(data, decisionFormat, (*fields)(d))
+}
+
+func (d *decision) checkShape() error { return checkFormat(d.Version, decisionFormat) }
 
 // A certificate has the attestations of a quorum for one decision.
 type certificate struct {
@@ -111,7 +114,7 @@ func decodeEpochChange(data []byte) (*epochChange, error) {
 	if err := decodeCBOR(data, epochChangeBytesMax, change); err != nil {
 		return nil, err
 	}
-	switch err := cmp.Or(checkVersion(change.Decision.Version), change.Certificate.checkShape()); {
+	switch err := cmp.Or(change.Decision.checkShape(), change.Certificate.checkShape()); {
 	case err != nil:
 		return nil, err
 	case !change.Decision.endsEpoch():
@@ -129,6 +132,7 @@ type committee struct {
 	epoch, rootHeight uint64
 	validators        []validator
 	setHash           Hash
+	protocol          uint32
 }
 
 func (c *committee) checkEpoch(chain Hash, epoch uint64) error {
@@ -138,7 +142,7 @@ func (c *committee) checkEpoch(chain Hash, epoch uint64) error {
 	if epoch != c.epoch {
 		return refuse("epoch.other", "the message belongs to epoch %d instead of %d", epoch, c.epoch)
 	}
-	return nil
+	return checkNotTooNew(c.protocol)
 }
 
 // checkForm makes the checks of a certificate that need no cryptography.
@@ -147,9 +151,9 @@ func (c *committee) checkForm(proof *certificate) error {
 	if c.scheme == schemeHybrid {
 		length = hybridBytes
 	}
-	switch quorum := (n + (n-1)/3 + 2) / 2; {
-	case proof.Epoch != c.epoch:
-		return c.checkEpoch(c.chain, proof.Epoch)
+	switch quorum, err := (n+(n-1)/3+2)/2, c.checkEpoch(c.chain, proof.Epoch); {
+	case err != nil:
+		return err
 	case len(signers) > 0 && slices.Max(signers) >= n:
 		return refuse("validator.unknown", "a signer is not a validator")
 	case len(signers) != quorum:
@@ -168,6 +172,8 @@ func (c *committee) checkCertified(d *decision, proof *certificate) error {
 		return refuse("certificate.decision", "the certificate belongs to another decision")
 	case d.ValidatorSetHash != c.setHash:
 		return refuse("decision.validator_set", "the decision names other validators")
+	case d.ProtocolVersion != c.protocol:
+		return refuse("decision.protocol", "the decision names another protocol version")
 	}
 	return c.checkSignatures(proof)
 }
@@ -196,7 +202,7 @@ func (c *committee) follow(change *epochChange) (*committee, error) {
 	if last.Height <= c.rootHeight {
 		return nil, refuse("epoch_change.decision", "the epoch ends before it begins")
 	}
-	next := &committee{c.chain, c.scheme, c.epoch + 1, last.Height, change.Next, last.NextValidatorSetHash}
+	next := &committee{c.chain, c.scheme, c.epoch + 1, last.Height, change.Next, last.NextValidatorSetHash, last.NextProtocolVersion}
 	if err := cmp.Or(c.checkForm(&change.Certificate), c.checkCertified(last, &change.Certificate)); err != nil {
 		return nil, err
 	}

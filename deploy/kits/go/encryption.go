@@ -77,7 +77,9 @@ func OpenReaderKeys(path, passphrase string) (*ReaderKeys, error) {
 // it is. `person` may be nil, unless the payload is about a person: it then needs the 32 bytes of that person's secret.
 func (k *ReaderKeys) Decrypt(event Event, person []byte) ([]byte, error) {
 	e := event.Encryption
-	if e == nil {
+	if event.IsPayloadLeftOut() && len(event.ContentSHA256) > 0 {
+		return nil, refuse("event.content_hash", "the receipt leaves the payload out")
+	} else if e == nil {
 		return event.Payload, nil
 	}
 	key := k.byRecipient[string(e.Recipient)]

@@ -25,7 +25,14 @@ type genesis struct {
 		Name       string
 		Partitions uint32 `max:"4096"`
 	}
-	Registry, Principals, Protected, ProtocolVersion, Continues cbor.RawMessage
+	Registry, Principals, Protected cbor.RawMessage
+	ProtocolVersion                 uint32
+	Continues                       *decision
+}
+
+func (g *genesis) UnmarshalCBOR(data []byte) error {
+	type fields genesis
+	return decodeVersioned(data, 1, (*fields)(g))
 }
 
 func openGenesis(data []byte, chain Hash) (*genesis, error) {
@@ -33,7 +40,7 @@ func openGenesis(data []byte, chain Hash) (*genesis, error) {
 		return nil, refuse("genesis.other", "the genesis does not have the trusted hash")
 	}
 	opened := new(genesis)
-	return opened, cmp.Or(decodeCBOR(data, genesisBytesMax, opened), checkVersion(opened.Version))
+	return opened, cmp.Or(decodeCBOR(data, genesisBytesMax, opened), checkFormat(opened.Version, 1), checkNotTooNew(opened.ProtocolVersion))
 }
 
 // A decisionProof is the certificate of the top: the decision itself, or a newer one whose history contains it.
@@ -54,7 +61,7 @@ func decodeDecisionProof(encoded union, d *decision) (*decisionProof, error) {
 	case 2:
 		err = decodeCBOR(encoded.Content, decisionProofBytesMax, proof)
 	}
-	return proof, cmp.Or(err, checkVersion(d.Version), checkVersion(proof.Top.Version), proof.Certificate.checkShape())
+	return proof, cmp.Or(err, d.checkShape(), proof.Top.checkShape(), proof.Certificate.checkShape())
 }
 
 // checkHistory checks the chain, and the path from the decision to the top.
@@ -89,7 +96,7 @@ type epochs struct {
 var errFork = refuse("receipt.epoch_change_fork", "a decision contradicts the known end of its epoch; treat this as an incident")
 
 func newEpochs(g *genesis, chain Hash, ends []epochEnd) *epochs {
-	first := &committee{chain: chain, scheme: g.Scheme, validators: g.Validators, setHash: validatorSetHash(g.Validators)}
+	first := &committee{chain: chain, scheme: g.Scheme, validators: g.Validators, setHash: validatorSetHash(g.Validators), protocol: g.ProtocolVersion}
 	return &epochs{[]*committee{first}, ends}
 }
 

@@ -66,9 +66,8 @@ func Follow(ctx context.Context, config FollowerConfig) (*Follower, error) {
 	f.epochs, errs[0] = newSource(config.Kafka, epochsPartition.Topic)
 	f.commits, errs[1] = newSource(config.Kafka, commitsPartition.Topic)
 	f.records, errs[2] = newSource(config.Kafka, config.Topics...)
-	err = errors.Join(errs[:]...)
-	for begun, isRead := time.Now(), false; err == nil && !isRead; {
-		isRead, err = f.epochs.advance(ctx, begun, f.readEpochChange)
+	if err = errors.Join(errs[:]...); err == nil {
+		err = f.readEpochChanges(ctx, time.Now())
 	}
 	if err != nil {
 		f.Close()
@@ -78,6 +77,9 @@ func Follow(ctx context.Context, config FollowerConfig) (*Follower, error) {
 }
 
 // Next waits for the next record, and leaves out repeats. After an error the caller may call Next again.
+//
+// Once an epoch change proves that the chain is too new for the module, the first record that the module cannot verify
+// gives an error with the code [TooNew], and stays unread.
 func (f *Follower) Next(ctx context.Context) (Record, error) {
 	for {
 		read, err := f.records.peek(ctx, pollWait)
@@ -96,6 +98,9 @@ func (f *Follower) Next(ctx context.Context) (Record, error) {
 			record.Status, proven, record.Refusal = f.verifier.judgeRecord(record.Partition, read.Value)
 			return record.Refusal
 		})
+		if err == nil && record.Status == Refused {
+			err = f.checkNotTooNew(ctx, f.records.fetched)
+		}
 		if err != nil {
 			return Record{}, err
 		}
@@ -135,6 +140,22 @@ func (f *Follower) Close() {
 			source.client.Close()
 		}
 	}
+}
+
+// readEpochChanges reads all epoch changes that were written before `due`.
+func (f *Follower) readEpochChanges(ctx context.Context, due time.Time) (err error) {
+	for isRead := false; err == nil && !isRead; {
+		isRead, err = f.epochs.advance(ctx, due, f.readEpochChange)
+	}
+	return err
+}
+
+// checkNotTooNew believes only an epoch change, because any record can claim that it is too new.
+func (f *Follower) checkNotTooNew(ctx context.Context, fetched time.Time) error {
+	if err := f.readEpochChanges(ctx, fetched); err != nil {
+		return err
+	}
+	return checkNotTooNew(f.verifier.epochs.newest().protocol)
 }
 
 // An invalid epoch change or commits record proves nothing, so the follower drops it without a report.

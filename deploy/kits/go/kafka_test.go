@@ -223,6 +223,40 @@ func TestFollowerYieldsProvenRecordsOnceAndReportsForgeriesAndGaps(t *testing.T)
 	}
 }
 
+func TestOnlyACertifiedUpgradeStopsTheFollowerAndNoRecordIsSkipped(t *testing.T) {
+	_, kafka := startBroker(t)
+	ctx, cases := limited(t), loadVectors("saved")
+	saved := cases[slices.IndexFunc(cases, func(v vector) bool { return v["name"] == "an upgrade to a newer version" })]
+	writer := must(kgo.NewClient(append(kafka, kgo.RecordPartitioner(kgo.ManualPartitioner()))...))
+	defer writer.Close()
+	write := func(records ...savedRecord) {
+		for _, r := range records {
+			if r.partition.Topic != "control.policy.v1" {
+				must(0, writer.ProduceSync(ctx, &kgo.Record{Topic: r.partition.Topic, Partition: r.partition.Number, Value: r.value}).FirstErr())
+			}
+		}
+	}
+	records := readSaved(saved.bytes("bytes"))
+	// The third byte of a commits record is the format of its decision.
+	claim := savedRecord{commitsPartition, slices.Clone(records[0].value)}
+	claim.value[2]++
+	write(claim, savedRecord{records[1].partition, []byte("forged")})
+	write(records[:4]...)
+	follower := must(Follow(ctx, FollowerConfig{Kafka: kafka, Genesis: saved.bytes("genesis"), Chain: saved.hash("chain"), Topics: []string{eventsTopic}}))
+	defer follower.Close()
+	for _, status := range []Status{Refused, Next, Next} {
+		if record := must(follower.Next(ctx)); record.Status != status {
+			t.Fatalf("the record is %+v instead of %s", record, status)
+		}
+	}
+	write(records[4:]...)
+	for range 3 {
+		if record, err := follower.Next(ctx); CodeOf(err) != TooNew || follower.records.queue[0].Offset != 3 {
+			t.Fatalf("after the upgrade, the follower gave %+v and %v", record, err)
+		}
+	}
+}
+
 // The program `cybermesh` in the folder BINARIES creates the key files.
 func TestKeyFilesOfTheProgramOpenOnlyWithTheirPassphraseAndMode(t *testing.T) {
 	if os.Getenv("BINARIES") == "" {

@@ -19,6 +19,9 @@ import (
 // A node has 10 s for all its answers.
 const readerRefresh, readerAgeMax, nodeWait = 10 * time.Second, time.Minute, 10 * time.Second
 
+// A node that needs more than 2 s holds up Send, so the next refresh asks another one.
+var nodeSlow = 2 * time.Second
+
 type readerRow struct {
 	_        struct{} `cbor:",toarray"`
 	Name     string
@@ -65,7 +68,8 @@ func (r *Reader) Encrypt(ctx context.Context, event Event) (Event, error) {
 	if r.key(event, now) == nil || now.Sub(r.decided) > readerAgeMax || now.Sub(r.asked) > readerRefresh {
 		r.failure = errors.New("no node is named")
 		for i := 0; i < len(r.Nodes) && r.failure != nil; i++ {
-			if r.failure = r.fetch(ctx, now); r.failure != nil {
+			began := time.Now()
+			if r.failure = r.fetch(ctx, now); r.failure != nil || time.Since(began) > nodeSlow {
 				r.node = (r.node + 1) % len(r.Nodes)
 			}
 		}
@@ -81,9 +85,13 @@ func (r *Reader) Encrypt(ctx context.Context, event Event) (Event, error) {
 }
 
 func (r *Reader) key(event Event, now time.Time) []byte {
-	for _, ms := range []uint64{event.CreatedAtMs, uint64(now.UnixMilli())} {
+	const dayMs = 86_400_000
+	nowMs := uint64(now.UnixMilli())
+	for _, ms := range []uint64{event.CreatedAtMs, nowMs} {
 		for _, period := range r.row.Periods {
-			if period.FromMs <= ms && ms < period.UntilMs {
+			// An attacker may choose the event's time, which must not select a destroyed key or one of the far future.
+			isNear := period.FromMs <= nowMs+dayMs && nowMs < period.UntilMs+dayMs
+			if isNear && period.FromMs <= ms && ms < period.UntilMs {
 				return period.Key
 			}
 		}

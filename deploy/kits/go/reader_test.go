@@ -23,10 +23,11 @@ type testSet struct {
 	epoch      uint64
 	validators []validator
 	keys       []ed25519.PrivateKey
+	protocol   uint32
 }
 
 func newTestSet(epoch uint64) *testSet {
-	set := &testSet{epoch: epoch, validators: make([]validator, 4)}
+	set := &testSet{epoch: epoch, validators: make([]validator, 4), protocol: ProtocolVersion}
 	for i := range set.validators {
 		v := &set.validators[i]
 		public, private, _ := ed25519.GenerateKey(nil)
@@ -40,7 +41,8 @@ func newTestSet(epoch uint64) *testSet {
 }
 
 func (s *testSet) certify(d *decision, next *testSet) (proof certificate) {
-	d.Version, d.Epoch = 1, s.epoch
+	d.Version, d.Epoch = decisionFormat, s.epoch
+	d.ProtocolVersion, d.NextProtocolVersion = s.protocol, next.protocol
 	d.ValidatorSetHash, d.NextValidatorSetHash = validatorSetHash(s.validators), validatorSetHash(next.validators)
 	proof.Epoch, proof.Height, proof.Decision, proof.Attestations.Signers = d.Epoch, d.Height, d.hash(), []byte{0b111}
 	message := pae("attestation", canonical([]any{d.Chain, d.Epoch, d.View, d.Height, proof.Decision}))
@@ -62,7 +64,7 @@ type testChain struct {
 
 func newTestChain() *testChain {
 	c, periods := &testChain{retired: newTestSet(0), present: newTestSet(1)}, conformance("payload").vectors("periods")
-	c.genesis = canonical(genesis{Version: 1, Scheme: 1, Validators: c.retired.validators})
+	c.genesis = canonical(genesis{Version: 1, Scheme: 1, Validators: c.retired.validators, ProtocolVersion: ProtocolVersion})
 	c.hash, c.keys = tagged("genesis", c.genesis), [2][]byte{periods[0].bytes("key"), periods[1].bytes("key")}
 	change := epochChange{Decision: decision{Chain: c.hash, Height: 5}, Next: c.present.validators}
 	change.Certificate = c.retired.certify(&change.Decision, c.present)
@@ -139,7 +141,9 @@ func TestForgedOrStaleRowIsRefusedAndTheNextNodeServes(t *testing.T) {
 	honest, _ := c.node(t, c.prove(c.row(1, 0), 0, c.present))
 	replaced, other := c.prove(c.row(1, 0), 0, c.present), c.row(1, 1)
 	replaced.Row, other.Name = bytes.Replace(replaced.Row, c.keys[0], c.keys[1], 1), "thief"
-	impostors := &testSet{1, c.present.validators, newTestSet(1).keys}
+	newer := c.prove(c.row(1, 1), 0, c.present)
+	newer.Decision.Decision[1]++
+	impostors := &testSet{1, c.present.validators, newTestSet(1).keys, ProtocolVersion}
 	for code, forged := range map[string]rowProof{
 		"state_proof.root":    replaced,
 		"state_proof.form":    c.prove(other, 0, c.present),
@@ -147,6 +151,7 @@ func TestForgedOrStaleRowIsRefusedAndTheNextNodeServes(t *testing.T) {
 		"signature.invalid":   c.prove(c.row(1, 1), 0, impostors),
 		"receipt.epoch_ended": c.prove(c.row(1, 1), 0, c.retired),
 		"wire.malformed":      {},
+		TooNew:                newer,
 	} {
 		liar, _ := c.node(t, forged)
 		expectIn(t, c.selected(t, c.reader(liar), 1), "reader.no_key: no node proves recent keys of the reader soc; "+code)
@@ -192,11 +197,40 @@ func TestReaderFollowsChangesButNeverGoesBack(t *testing.T) {
 func TestTimeOfTheEventOrElseTheClockSelectsTheKey(t *testing.T) {
 	c := newTestChain()
 	row := c.row(1, 0)
-	row.Periods = []readerPeriod{{FromMs: 10, UntilMs: 20, Key: c.keys[0]}, {FromMs: 20, UntilMs: timeMsMax, Key: c.keys[1]}}
-	node, _ := c.node(t, c.prove(row, 0, c.present))
-	for ms, key := range map[uint64]string{9: "key 1", 10: "key 0", 19: "key 0", 20: "key 1"} {
-		expectIn(t, c.selected(t, c.reader(node), ms), key)
+	at := func(hours time.Duration) uint64 { return uint64(time.Now().Add(hours * time.Hour).UnixMilli()) }
+	nodeWith := func(change uint64) string {
+		row.Periods = []readerPeriod{{FromMs: 10, UntilMs: change, Key: c.keys[0]}, {FromMs: change, UntilMs: timeMsMax, Key: c.keys[1]}}
+		node, _ := c.node(t, c.prove(row, 0, c.present))
+		return node
 	}
+	change := at(-23)
+	for ms, key := range map[uint64]string{9: "key 1", 10: "key 0", change - 1: "key 0", change: "key 1"} {
+		expectIn(t, c.selected(t, c.reader(nodeWith(change)), ms), key)
+	}
+	// No time selects a period that is more than a day away.
+	expectIn(t, c.selected(t, c.reader(nodeWith(at(-25))), 10), "key 1")
+	expectIn(t, c.selected(t, c.reader(nodeWith(at(23))), at(30)), "key 1")
+	expectIn(t, c.selected(t, c.reader(nodeWith(at(25))), at(30)), "key 0")
+}
+
+func TestSlowNodeIsNotAskedNext(t *testing.T) {
+	defer func(before time.Duration) { nodeSlow = before }(nodeSlow)
+	c := newTestChain()
+	first, _ := c.node(t, c.prove(c.row(1, 0), 0, c.present))
+	second, _ := c.node(t, c.prove(c.row(2, 1), 0, c.present))
+	for limit, key := range map[time.Duration]string{time.Hour: "key 0", 0: "key 1"} {
+		nodeSlow = limit
+		reader := c.reader(first, second)
+		expectIn(t, c.selected(t, reader, 1), "key 0")
+		reader.asked = time.Time{}
+		expectIn(t, c.selected(t, reader, 1), key)
+	}
+}
+
+func TestPayloadThatAReceiptLeavesOutIsNotEmpty(t *testing.T) {
+	hash := plainHash([]byte("left out"))
+	_, err := new(ReaderKeys).Decrypt(Event{ContentSHA256: hash[:]}, nil)
+	expectIn(t, CodeOf(err), "event.content_hash")
 }
 
 func TestProducerJournalsAndSendsOnlyCiphertexts(t *testing.T) {

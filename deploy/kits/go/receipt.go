@@ -44,6 +44,11 @@ type receiptFile struct {
 	proof   *decisionProof
 }
 
+func (f *receiptFile) UnmarshalCBOR(data []byte) error {
+	type fields receiptFile
+	return decodeVersioned(data, 1, (*fields)(f))
+}
+
 type epochMemory struct {
 	_       struct{} `cbor:",toarray"`
 	Version uint16
@@ -86,11 +91,13 @@ func VerifyReceipt(data []byte, chain Hash, memory []byte) (*Receipt, error) {
 		return nil, err
 	}
 	leaf, d, top, known := file.Leaf, &file.Decision, &file.proof.Top, newEpochs(opened, chain, remembered)
+	// A newer version may have outcomes and events that the module cannot read.
+	tooNew := checkNotTooNew(d.ProtocolVersion)
 	if _, ok := outcomes[Outcome(leaf.Outcome)]; !ok {
-		return nil, refuse("receipt.outcome", "the outcome %d is unknown", leaf.Outcome)
+		return nil, cmp.Or(tooNew, refuse("receipt.outcome", "the outcome %d is unknown", leaf.Outcome))
 	}
 	if verifyInclusion(leaf.hash(), leaf.Index, d.Tx.Size, file.Path, d.Tx.Root) != nil {
-		return nil, refuse("receipt.transaction", "the block does not contain this transaction with this outcome")
+		return nil, cmp.Or(tooNew, refuse("receipt.transaction", "the block does not contain this transaction with this outcome"))
 	}
 	if err := file.proveDecision(chain, known); err != nil {
 		return nil, err
@@ -121,7 +128,7 @@ func decodeMemory(data []byte, chain Hash) ([]epochEnd, error) {
 
 func decodeReceipt(data []byte) (file *receiptFile, err error) {
 	file = new(receiptFile)
-	if err := cmp.Or(decodeCBOR(data, receiptBytesMax, file), checkVersion(file.Version)); err != nil {
+	if err := cmp.Or(decodeCBOR(data, receiptBytesMax, file), checkFormat(file.Version, 1)); err != nil {
 		return nil, err
 	}
 	if itemKinds[file.Leaf.Item.Tag] == "" {

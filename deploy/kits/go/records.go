@@ -1,6 +1,7 @@
 package cybermesh
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -234,7 +235,7 @@ func (v *verifier) judgeCommits(data []byte) (Status, error) {
 		err = v.epochs.prove(d, proof)
 	}
 	if CodeOf(err) == "receipt.epoch_unknown" {
-		return Refused, errUnproven
+		return Refused, cmp.Or(checkNotTooNew(v.epochs.newest().protocol), errUnproven)
 	} else if err != nil {
 		return Refused, err
 	}

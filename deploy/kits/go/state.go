@@ -37,6 +37,11 @@ type stateProof struct {
 	}
 }
 
+func (p *stateProof) UnmarshalCBOR(data []byte) error {
+	type fields stateProof
+	return decodeVersioned(data, 2, (*fields)(p))
+}
+
 // verifyState checks the proof of a row against a proven decision. The caller compares the key.
 func verifyState(data []byte, d *decision) (*stateProof, error) {
 	p := new(stateProof)

@@ -140,7 +140,7 @@ var suites = map[string]func(vector) answer{
 		return expect(verifySeal(bundle.Seal, v), answer{"ids": ids, "seal": bundle.Seal.hash()})
 	},
 	"genesis": func(v vector) answer {
-		if v.text("expect") != "ok" && v.text("expect") != "genesis.other" {
+		if v.text("expect") != "ok" && v.text("expect") != "genesis.other" && v.text("expect") != TooNew {
 			return nil
 		}
 		_, err := openGenesis(v.bytes("bytes"), v.hash("trusted"))
@@ -182,7 +182,7 @@ func encodingAnswer(v vector) answer {
 		_, _, err = decodeCommits(v.bytes("bytes"))
 	case "decision":
 		var d decision
-		err = cmp.Or(decodeCBOR(v.bytes("bytes"), 4096, &d), checkVersion(d.Version))
+		err = cmp.Or(decodeCBOR(v.bytes("bytes"), 4096, &d), d.checkShape())
 	case "decision certificate":
 		var proof certificate
 		err = cmp.Or(decodeCBOR(v.bytes("bytes"), 81_920, &proof), proof.checkShape())
@@ -196,7 +196,7 @@ func certificateAnswer(v vector) answer {
 	set := decoded[[]validator](v.bytes("committee_set"))
 	c := committee{
 		v.hash("committee_chain"), uint8(v.number("committee_scheme")), v.number("committee_epoch"),
-		v.number("committee_root_height"), set, validatorSetHash(set),
+		v.number("committee_root_height"), set, validatorSetHash(set), uint32(v.number("committee_protocol")),
 	}
 	switch v.text("type") {
 	case "decision certificate":

@@ -3,7 +3,7 @@
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::merkle::Frontier;
 use cybermesh_proto::wire::List;
-use cybermesh_proto::{DecisionHash, Digest, Height};
+use cybermesh_proto::{DecisionHash, Digest, Height, Supported};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
@@ -92,8 +92,13 @@ impl RecentRoots {
 pub struct Reported {
     /// The report's number, or 0 before the first report.
     pub seq: u64,
-    /// The report's block time, in ms.
+    /// The block time of the newest report that added an audit leaf, in ms.
     pub at_ms: u64,
+    /// The protocol versions that the validator's program supports.
+    pub supported: Supported,
+    /// The size of the log, if the report's protocol version keeps it. Other rows end before this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_size: Option<u64>,
 }
 
 /// The size limit of two frontiers with at most 64 hashes each.
@@ -102,4 +107,4 @@ const LOGS_BYTES: usize = 8 * 1024;
 row!(Logs, Logs, "logs row", LOGS_BYTES);
 row!(Heads, Heads, "heads row", 64 * 1024);
 row!(RecentRoots, Recent, "recent row", 128);
-row!(Reported, Reported, "reported row", 32);
+row!(Reported, Reported, "reported row", 64);

@@ -117,13 +117,15 @@ pub struct Administrators {
     pub keys: List<KeyList, ADMINISTRATORS_MAX>,
 }
 
-/// The validators of an epoch.
+/// The validators and the protocol version of an epoch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct EpochRow {
     /// The height of the previous epoch's last decision.
     pub root: Height,
     /// The validator set.
     pub set: ValidatorSet,
+    /// The protocol version.
+    pub protocol: u32,
 }
 
 /// A validator that may not lead.
@@ -168,7 +170,7 @@ pub struct Redriven {
 const KEY_BYTES: usize = 80 * 1024;
 /// The size limit of 16 hybrid key lists.
 const ADMINISTRATORS_BYTES: usize = 128 * 1024;
-/// The size limit of 128 validators of 3.4 KB each, plus a height.
+/// The size limit of 128 validators of 3.4 KB each, plus two numbers.
 const EPOCH_BYTES: usize = 513 * 1024;
 
 row!(KeyRow, Keys, "key row", KEY_BYTES);

@@ -44,7 +44,8 @@ pub fn decision(height: Height, state_root: Digest) -> Decision {
         },
         validator_set_hash: Digest::ZERO,
         next_validator_set_hash: Digest::ZERO,
-        protocol_version: 1,
+        protocol_version: cybermesh_proto::PROTOCOL_VERSION,
+        next_protocol_version: cybermesh_proto::PROTOCOL_VERSION,
     }
 }
 

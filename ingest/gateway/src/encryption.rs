@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use cybermesh_client::submitter::StreamState;
-use cybermesh_client::{Backoff, KeySigner, UnsignedEvent};
+use cybermesh_client::{Backoff, KeySigner, UnsignedEvent, unknown_reader};
 use cybermesh_keys::{PersonSecret, Randomness, encrypt_payload};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
@@ -27,6 +27,9 @@ use crate::mapping::Fields;
 
 /// The pseudonyms of the persons that a full store lacks change once a day, and an event's time moves its key by a day at most.
 const DAY_MS: u64 = 24 * 3600 * 1000;
+/// An arrival selects a key for 7 days, for which Kafka keeps a record by default. A record that is read again within
+/// that time gives the same bytes.
+const ARRIVAL_AGE_MS_MAX: u64 = 7 * DAY_MS;
 
 /// The secret of a person, and whether the store keeps it.
 type Secret = (PersonSecret, bool);
@@ -41,14 +44,14 @@ pub struct BatchKeys {
 }
 
 impl BatchKeys {
-    /// Returns the reader, which has a usable key, or `None` if the source does not encrypt.
-    pub(crate) fn reader(&self) -> Option<&Reader> {
-        self.reader.as_ref().map(|(reader, _)| reader)
+    /// Returns the reader with its present keys, or `None` if the source does not encrypt.
+    pub(crate) fn present_reader(&self) -> Option<Reader> {
+        self.reader.as_ref().map(|(reader, _)| near(reader, self.now_ms))
     }
 
     /// Returns a text that changes with the reader's keys.
     pub(crate) fn fingerprint(&self) -> String {
-        self.reader().map(|reader| format!("r{}", reader.revision)).unwrap_or_default()
+        self.reader.as_ref().map(|(reader, _)| format!("r{}", reader.revision)).unwrap_or_default()
     }
 
     /// Numbers, encrypts and validates an event. `check` sees the event as the nodes will.
@@ -71,14 +74,13 @@ impl BatchKeys {
                 event.payload.clear();
                 event.content_type.clear();
             }
-            // A writer chooses the time of a Kafka record or Redis entry, and must not get its record refused.
-            let time_ms = if reader.period_at(read_at_ms).is_some() { read_at_ms } else { self.now_ms };
-            // The event's time must not select a key that is destroyed, or that no sink has yet.
-            let near = reader.periods.iter().filter(|period| {
-                period.from_ms.saturating_sub(time_ms) <= DAY_MS
-                    && time_ms.saturating_sub(period.until_ms) < DAY_MS
-            });
-            let near = Reader { name: reader.name.clone(), periods: near.cloned().collect(), ..*reader };
+            // A writer chooses the time of a Kafka record or Redis entry. It must neither get its record refused, nor
+            // select a distant key.
+            let plausible =
+                self.now_ms.saturating_sub(ARRIVAL_AGE_MS_MAX)..=self.now_ms.saturating_add(DAY_MS);
+            let has_key = plausible.contains(&read_at_ms) && reader.period_at(read_at_ms).is_some();
+            let time_ms = if has_key { read_at_ms } else { self.now_ms };
+            let near = near(reader, time_ms);
             encrypt_payload(&mut event, &near, time_ms, stored, Randomness::DerivedFrom(&signer.keys))?;
         }
         let numbered = UnsignedEvent::new(event, producer, stream, seq);
@@ -87,6 +89,15 @@ impl BatchKeys {
             None => refusal,
         })
     }
+}
+
+/// Keeps the periods within a day of a time, so that an event's own time selects no key that is destroyed, or that no sink
+/// has yet.
+fn near(reader: &Reader, time_ms: u64) -> Reader {
+    let periods = reader.periods.iter().filter(|period| {
+        period.from_ms.saturating_sub(time_ms) <= DAY_MS && time_ms.saturating_sub(period.until_ms) < DAY_MS
+    });
+    Reader { name: reader.name.clone(), periods: periods.cloned().collect(), ..*reader }
 }
 
 /// Returns the distinct names of the persons in these events.
@@ -148,7 +159,7 @@ impl Encryptor {
     ) -> Result<BatchKeys, Failure> {
         let Some(name) = &self.reader else { return Ok(BatchKeys::default()) };
         let now_ms = now_ms();
-        let reader = self.report("reader_key", usable(readers.get(name), name, now_ms))?;
+        let reader = self.report("reader_key", usable(readers, name, now_ms))?;
         let mut keys =
             BatchKeys { reader: Some((reader, Arc::clone(&self.signer))), now_ms, ..BatchKeys::default() };
         if let Some(store) = self.shared.store.as_ref().filter(|_| !names.is_empty()) {
@@ -214,10 +225,10 @@ impl Encryptor {
 }
 
 /// Tries the reader's present key, because validators check only its length.
-fn usable(reader: Option<&Reader>, name: &str, now_ms: u64) -> Result<Reader, Failure> {
+fn usable(readers: &BTreeMap<String, Reader>, name: &str, now_ms: u64) -> Result<Reader, Failure> {
     let refused = |refusal| Failure::refused("the payloads cannot be encrypted", refusal);
-    let unknown = || Refusal::new(Code::ReaderNoKey, format!("no recent decision shows the reader {name}"));
-    let reader = reader.ok_or_else(unknown).map_err(refused)?;
+    let unknown = || Refusal::new(Code::ReaderNoKey, unknown_reader(name, readers.values()));
+    let reader = readers.get(name).ok_or_else(unknown).map_err(refused)?;
     let mut trial = Event { created_at_ms: now_ms, ..Event::default() };
     encrypt_payload(&mut trial, reader, now_ms, None, Randomness::System).map_err(refused)?;
     Ok(reader.clone())

@@ -23,6 +23,7 @@ mod http_body;
 mod http_queue;
 mod http_rejection;
 mod http_source;
+mod kafka_group;
 mod kafka_source;
 mod keys;
 mod log_source;

@@ -32,7 +32,7 @@ use crate::tally::Tally;
 use crate::times::parse_time;
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 /// A record gives at most 16 events, an eighth of a transaction. `each` ignores further items.
 pub const RECORD_EVENTS_MAX: usize = 16;
 /// All fields of a mapped event but its payload take less than 4 KiB.
@@ -127,7 +127,7 @@ pub struct Mapping {
     site: Arc<Site>,
     rules: Arc<Rules>,
     parser: Arc<Parser>,
-    person: PersonPaths,
+    person: Arc<PersonPaths>,
     fingerprint: String,
     tally: Arc<Tally>,
 }
@@ -144,7 +144,7 @@ impl Mapping {
         let fingerprint = hash.chars().take(16).collect();
         Ok(Self {
             parser: Arc::new(Parser::new(&rules)?),
-            person: PersonPaths::new(rules.person_paths())?,
+            person: Arc::new(PersonPaths::new(rules.person_paths(), &rules.preset_paths)?),
             site,
             rules: Arc::new(rules),
             fingerprint,
@@ -161,6 +161,12 @@ impl Mapping {
     /// Returns the value of `encrypt_for`. With a reader, no dead letter may contain a part of its record.
     pub(crate) fn reader(&self) -> Option<&str> {
         self.rules.encrypt_for.as_deref()
+    }
+
+    /// Returns a warning if a path of `person` has been in no mapped record.
+    #[must_use]
+    pub fn person_warning(&self) -> Option<String> {
+        self.person.warning()
     }
 
     /// Returns the counts of [`Self::events`].
@@ -187,7 +193,7 @@ impl Mapping {
         Ok(fields.collect())
     }
 
-    /// Maps a record without side effects. Producer, stream and sequence number are left unset, the payload is not
+    /// Maps a record without counting it. Producer, stream and sequence number are left unset, the payload is not
     /// encrypted, and a person's pseudonym is an example.
     pub fn explain(&self, record: &Record) -> Result<Mapped, Refusal> {
         Ok(self.map(record, None)?.0)
@@ -232,10 +238,11 @@ impl Mapping {
             self.add_content(&mut event, &texts, &document, replaced.as_ref())?;
             events.push(event);
         }
-        Ok((
-            if events.is_empty() { Mapped::Filtered(Filter::NoSubject) } else { Mapped::Events(events) },
-            name,
-        ))
+        if events.is_empty() {
+            return Ok((Mapped::Filtered(Filter::NoSubject), name));
+        }
+        self.person.check(&document.value).map_err(|why| invalid("`person`", &why))?;
+        Ok((Mapped::Events(events), name))
     }
 
     /// Returns the event of one item, unless the item has no subject. In `texts`, the record has the pseudonym.

@@ -1,17 +1,18 @@
 //! The setting `person`: the places of a record at which a person's name stands.
 //!
 //! The gateway replaces whole values, and never searches a text. An attacker picks the name, and a name such as `false`
-//! must not change another field.
+//! must not change another field. A record that lacks all required paths is refused, because a misspelt path hides nothing.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use cybermesh_service::persons::{PersonSettings, canonical_name};
 use regex::Regex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// One step of a path: `.name`, `["any name"]` or `[0]`.
-const STEP: &str = r#"\.(\w+)|\["([^"\\]+)"\]|\[([0-9]+)\]"#;
+/// One step of a path: `.name`, `["any name"]` or `[0]`. As in an expression, `?` marks a step that a record may lack.
+const STEP: &str = r#"\.(\??)(\w+)|\[(\??)"([^"\\]+)"\]|\[(\??)([0-9]+)\]"#;
 
 /// The value of `person`.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
@@ -67,24 +68,58 @@ impl fmt::Debug for PersonsTable {
     }
 }
 
-/// The paths as JSON pointers.
-#[derive(Clone, Debug)]
-pub(crate) struct PersonPaths(Vec<String>);
+/// The parsed paths of a source.
+#[derive(Debug)]
+pub(crate) struct PersonPaths(Vec<PersonPath>);
+
+#[derive(Debug)]
+struct PersonPath {
+    text: String,
+    /// The path as a JSON pointer.
+    pointer: String,
+    is_optional: bool,
+    /// Whether a record or a preset has shown that the path is spelt correctly.
+    is_confirmed: AtomicBool,
+}
 
 impl PersonPaths {
-    pub(crate) fn new(paths: &[String]) -> Result<Self, String> {
-        paths.iter().map(|path| pointer(path)).collect::<Result<_, _>>().map(Self)
+    /// Parses the paths. Those of the preset are optional, because the preset knows that some records name no person.
+    pub(crate) fn new(paths: &[String], of_preset: &[String]) -> Result<Self, String> {
+        paths.iter().map(|text| parse(text, of_preset.contains(text))).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Notes the paths that a record has, and refuses a record that has none, unless a path is optional.
+    pub(crate) fn check(&self, record: &Value) -> Result<(), String> {
+        let mut is_accepted = self.0.is_empty();
+        for path in &self.0 {
+            let is_present = record.pointer(&path.pointer).is_some();
+            path.is_confirmed.fetch_or(is_present, Ordering::Relaxed);
+            is_accepted |= is_present || path.is_optional;
+        }
+        if is_accepted {
+            return Ok(());
+        }
+        let paths = Vec::from_iter(self.0.iter().map(|path| path.text.as_str())).join(" or ");
+        Err(format!("finds no {paths} in the record; correct the path, or write `.?` if records may lack it"))
+    }
+
+    /// Returns a warning about the paths that no record has had.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let unseen = self.0.iter().filter(|path| !path.is_confirmed.load(Ordering::Relaxed));
+        let paths = Vec::from_iter(unseen.map(|path| path.text.as_str())).join(" or ");
+        (!paths.is_empty())
+            .then(|| format!("no record has had {paths}; a misspelt path in `person` hides no name"))
     }
 
     /// Returns the canonical name at the first path that has one.
     pub(crate) fn name(&self, record: &Value) -> Option<String> {
-        self.0.iter().find_map(|pointer| name_of(record.pointer(pointer)?))
+        self.0.iter().find_map(|path| name_of(record.pointer(&path.pointer)?))
     }
 
     /// Returns the record with the pseudonym in the place of the person's name, and `anonymous` for another name.
     pub(crate) fn replaced(&self, original: &Value, pseudonym: &str) -> Value {
         let (person, mut record) = (self.name(original), original.clone());
-        for pointer in &self.0 {
+        for PersonPath { pointer, .. } in &self.0 {
             if let Some(name) = original.pointer(pointer).and_then(name_of)
                 && let Some(value) = record.pointer_mut(pointer)
             {
@@ -104,14 +139,22 @@ fn name_of(value: &Value) -> Option<String> {
     (!name.is_empty()).then_some(name)
 }
 
-fn pointer(path: &str) -> Result<String, String> {
+fn parse(path: &str, is_of_preset: bool) -> Result<PersonPath, String> {
     let step = Regex::new(STEP).map_err(|error| error.to_string())?;
     let steps = path.strip_prefix("${record").and_then(|rest| rest.strip_suffix('}')).unwrap_or_default();
     if steps.is_empty() || !step.replace_all(steps, "").is_empty() {
         return Err(format!("`person` has {path}, which is no plain path such as ${{record.user}}"));
     }
-    let names = step.captures_iter(steps).map(|found| found.extract::<1>().1);
-    Ok(names.map(|[name]| format!("/{}", name.replace('~', "~0").replace('/', "~1"))).collect())
+    let steps = Vec::from_iter(step.captures_iter(steps).map(|found| found.extract::<2>().1));
+    Ok(PersonPath {
+        text: path.to_owned(),
+        pointer: steps
+            .iter()
+            .map(|[_, name]| format!("/{}", name.replace('~', "~0").replace('/', "~1")))
+            .collect(),
+        is_optional: is_of_preset || steps.iter().any(|[mark, _]| !mark.is_empty()),
+        is_confirmed: is_of_preset.into(),
+    })
 }
 
 #[cfg(test)]
@@ -121,7 +164,7 @@ mod tests {
     #[test]
     fn misspelt_path_still_hides_the_name_that_the_preset_knows() {
         let path = |name: &str| PersonSetting::Path(format!("${{record.{name}}}"));
-        let paths = PersonPaths::new(path("usr").with_preset(Some(path("user"))).paths()).unwrap();
+        let paths = PersonPaths::new(path("usr").with_preset(Some(path("user"))).paths(), &[]).unwrap();
         assert_eq!(paths.replaced(&serde_json::json!({ "user": "zelda" }), "p-1")["user"], "p-1");
     }
 }

@@ -96,6 +96,9 @@ pub(crate) struct Rules {
     /// The reader for which each payload is encrypted.
     pub(crate) encrypt_for: Option<String>,
     pub(crate) person: Option<PersonSetting>,
+    /// The paths among those of `person` that the preset has supplied.
+    #[serde(skip_deserializing)]
+    pub(crate) preset_paths: Vec<String>,
     pub(crate) event: BTreeMap<Field, Template>,
     pub(crate) labels: BTreeMap<String, Template>,
 }
@@ -112,6 +115,7 @@ impl Rules {
             schema: self.schema.or(base.schema),
             payload: self.payload.or(base.payload),
             encrypt_for: self.encrypt_for,
+            preset_paths: base.person.iter().flat_map(PersonSetting::paths).cloned().collect(),
             // The paths of a preset apply only to a source with `person`.
             person: self.person.map(|own| own.with_preset(base.person)),
             event: base.event.into_iter().chain(self.event).collect(),

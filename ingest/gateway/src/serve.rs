@@ -121,7 +121,7 @@ async fn keep_logging_counts(settings: &Settings) {
 fn log_counts(settings: &Settings) {
     let of_topics = settings.sources.iter().map(|source| &source.mapping);
     for mapping in settings.direct.iter().map(|source| &source.mapping).chain(of_topics) {
-        mapping.tally().log();
+        mapping.tally().log(mapping.person_warning().as_deref());
     }
 }
 
@@ -141,7 +141,6 @@ impl Service<'_> {
                     let remedy = "give some sources another `key`";
                     return Err(Failure::usage(error.to_string(), remedy));
                 }
-                Err(GatewayError::NotReady) => {}
                 Err(error) => tracing::warn!(event = "gateway_retry", %error),
             }
             if shutdown.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {

@@ -381,6 +381,7 @@ impl Settings {
             payload: table.payload,
             encrypt_for,
             person: table.person.take(),
+            preset_paths: Vec::new(),
             event: std::mem::take(&mut table.event),
             labels: std::mem::take(&mut table.labels),
         };

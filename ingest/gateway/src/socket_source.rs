@@ -99,7 +99,7 @@ impl StreamSigner {
         // A socket also works without a node. The chain applies the rules in any case.
         let rules = self.key.deny_rules().unwrap_or_default();
         let keys = self.encryptor.keys(&self.key.readers(), &[])?;
-        let bundle = Draft::sign_for(keys.reader(), drafts, &self.key.signer.keys, &rules)?;
+        let bundle = Draft::sign_for(keys.present_reader().as_ref(), drafts, &self.key.signer.keys, &rules)?;
         if bundle.received().len() > BUNDLE_BYTES_SAFE {
             return Err(Failure::usage(
                 "the bundle has more than 128 KiB",
@@ -208,7 +208,12 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
             ];
             (headers, bundle.received().to_vec()).into_response()
         }
-        Ok(Err(failure)) if matches!(failure.refusal_code(), Some(Code::ReaderNoKey | Code::KeyToken)) => {
+        Ok(Err(failure))
+            if matches!(
+                failure.refusal_code(),
+                Some(Code::ReaderNoKey | Code::KeyToken | Code::ProtocolTooNew)
+            ) =>
+        {
             let code = failure.refusal_code().unwrap_or(Code::KeyToken);
             error(StatusCode::SERVICE_UNAVAILABLE, code, &failure.to_string(), None)
         }

@@ -66,6 +66,8 @@ pub struct Survey<'a> {
     pub first: Option<Event>,
     /// The number of events that still show their person's name, by field.
     pub named: BTreeMap<String, u64>,
+    /// The warnings about paths of `person` that no record of a finished log has had.
+    pub unseen: Vec<String>,
     /// The logs with unread records.
     logs: Vec<Log<'a>>,
     window: BTreeMap<(u64, u64), Event>,
@@ -94,6 +96,7 @@ impl<'a> Survey<'a> {
         };
         let Some(value) = log.records.next().transpose().map_err(|error| Failure::file(&log.path, &error))?
         else {
+            self.unseen.extend(log.mapping.person_warning());
             self.logs.pop();
             return Ok(None);
         };

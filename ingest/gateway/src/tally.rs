@@ -82,9 +82,15 @@ impl Tally {
         true
     }
 
-    /// Logs the counts if they have changed.
-    pub(crate) fn log(&self) {
+    /// Logs the counts if they have changed, and with the first events also a warning about `person`.
+    pub(crate) fn log(&self, person_warning: Option<&str>) {
         let mut state = self.state();
+        if let Some(note) = person_warning
+            && state.logged.events == 0
+            && state.counts.events > 0
+        {
+            tracing::warn!(event = "gateway_person_unseen", source = self.source.as_str(), note);
+        }
         if state.logged != state.counts {
             state.logged = state.counts;
             let Counts { events, filtered, refused } = state.counts;

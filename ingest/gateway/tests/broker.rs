@@ -3,6 +3,7 @@
 #[path = "../../tests/common/transaction.rs"]
 mod transaction;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,6 +38,9 @@ struct TestSigner<'a> {
     chain_queries: BTreeMap<u32, u64>,
     /// The highest number that the gateway has sent in each stream. The chain decides 150 numbers between two questions.
     sent: BTreeMap<u32, u64>,
+    /// The topic of the source that gets no keys, and the number of times that it has asked.
+    without_keys: Option<&'static str>,
+    refusals: Cell<u32>,
 }
 
 impl<'a> TestSigner<'a> {
@@ -52,6 +56,8 @@ impl<'a> TestSigner<'a> {
             interrupt: Box::new(interrupt),
             chain_queries: BTreeMap::new(),
             sent: BTreeMap::new(),
+            without_keys: None,
+            refusals: Cell::new(0),
         }
     }
 }
@@ -61,7 +67,11 @@ impl GatewaySigner for TestSigner<'_> {
         Ok((self.account.kid(), Arc::default()))
     }
 
-    fn keys(&self, _source: &Source, _names: &[String]) -> Option<BatchKeys> {
+    fn keys(&self, source: &Source, _names: &[String]) -> Option<BatchKeys> {
+        if self.without_keys == Some(source.topic.as_str()) {
+            self.refusals.update(|count| count + 1);
+            return None;
+        }
         Some(BatchKeys::default())
     }
 
@@ -363,4 +373,48 @@ fn new_source_keeps_its_start_when_the_gateway_restarts_during_the_wait() {
     fixture.write(30);
     fixture.run(&mut None, &mut signer, 27);
     fixture.check(30);
+}
+
+#[test]
+fn source_without_keys_waits_alone_also_after_a_restart_and_then_continues_without_a_gap() {
+    let (mut fixture, secret) = (Fixture::new("plain"), Fixture::new("secret"));
+    fixture.settings.sources.push(Source { number: 1, ..secret.settings.sources[0].clone() });
+    let record = |_| r#"{"ip":"10.0.0.1","confidence":1}"#.to_owned();
+    let mut signer = TestSigner::new(&fixture.account, 0, || Ok(()));
+    let mut member = fixture.member("only").unwrap();
+    let mut written = 0;
+    // The keys vanish under a running gateway and return. They are then missing at a start, and return again.
+    for (without_keys, restarts, expected) in [
+        (None, false, [30, 30]),
+        (Some("secret"), false, [60, 30]),
+        (Some("secret"), false, [90, 30]),
+        (None, false, [120, 120]),
+        (Some("secret"), true, [150, 120]),
+        (None, false, [180, 180]),
+    ] {
+        if restarts {
+            drop(member);
+            member = fixture.member("only").unwrap();
+        }
+        (signer.without_keys, signer.refusals) = (without_keys, Cell::new(0));
+        [&secret, &fixture].into_iter().for_each(|topic| topic.write_values(30, record));
+        written += 30;
+        let started = Instant::now();
+        loop {
+            let round = Instant::now();
+            while round.elapsed() < Duration::from_secs(1) {
+                member = member.poll(&mut signer).unwrap();
+            }
+            let (events, copies) = fixture.events(true);
+            let counts =
+                [0, 1].map(|number| events.keys().filter(|(stream, _)| stream / 64 == number).count());
+            assert!(started.elapsed() < TIMEOUT && copies == events.len(), "{counts:?} of {written} records");
+            if counts == expected && without_keys.is_some() == (signer.refusals.get() > 0) {
+                break;
+            }
+        }
+    }
+    let (events, copies) = fixture.events(false);
+    assert_eq!(copies, 360);
+    assert!(events.keys().all(|(stream, seq)| *seq == 1 || events.contains_key(&(*stream, seq - 1))));
 }

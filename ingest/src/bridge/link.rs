@@ -52,6 +52,9 @@ impl From<BridgeError> for Failure {
                 },
                 None => Self::unhealthy(what, "check that the node runs"),
             },
+            BridgeError::Invalid(refusal) if refusal.code == Code::ProtocolTooNew => {
+                Self::refused("the chain of the bridge's node", refusal)
+            }
             BridgeError::Invalid(_) => Self::unhealthy(what, "run the same version as the node"),
             BridgeError::EmbeddedBroker => Self::usage(what, "use Apache Kafka"),
             BridgeError::Thread(_) => Self::unhealthy(what, "read the earlier lines of the log"),

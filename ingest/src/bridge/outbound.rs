@@ -43,6 +43,7 @@ pub fn run(link: Link) -> Result<(), BridgeError> {
                 tracing::info!(event = "bus_read_pruned");
                 link.wait(RETRY_INTERVAL);
             }
+            Err(PollError::Store(StoreReadError::TooNew(refusal))) => return Err(refusal.into()),
             Err(PollError::Store(StoreReadError::Fault(cause))) => {
                 return Err(Status::unavailable(cause).into());
             }

@@ -111,7 +111,10 @@ impl OutboxReader for RemoteOutbox<'_> {
 }
 
 fn decode<T: Wire>(bytes: &[u8]) -> Result<T, StoreReadError> {
-    decode_canonical(bytes).map_err(|refusal| StoreReadError::Fault(refusal.to_string()))
+    decode_canonical(bytes).map_err(|refusal| match refusal.code {
+        Code::ProtocolTooNew => StoreReadError::TooNew(refusal),
+        _ => StoreReadError::Fault(refusal.to_string()),
+    })
 }
 
 fn outbound_record(record: pb::OutboxRecord) -> Result<OutboundRecord, StoreReadError> {

@@ -39,7 +39,10 @@ impl Follower {
             let invalid =
                 || StoreReadError::Fault(format!("the node has no valid change out of epoch {epoch}"));
             let change = outbox.epoch_change(Epoch::new(epoch))?.ok_or_else(invalid)?;
-            client.enter(&change, signatures).map_err(|_| invalid())?;
+            client.enter(&change, signatures).map_err(|refusal| match refusal.code {
+                Code::ProtocolTooNew => StoreReadError::TooNew(refusal),
+                _ => invalid(),
+            })?;
         }
         let from = topics.partitions().map(|partition| (partition, Some(last(partition))));
         let mut records = RecordVerifier::new(topics.clone(), client, from, ROOTS_MAX);
@@ -76,6 +79,10 @@ impl Follower {
                 None
             })
         });
+        // A bridge that cannot verify the records would take them for missing, and write them again for ever.
+        if checked.iter().any(|record| matches!(record.status, RecordStatus::Refused(_))) {
+            self.records.check_not_too_new().map_err(StoreReadError::TooNew)?;
+        }
         failure.map_or(Ok(checked), Err)
     }
 }

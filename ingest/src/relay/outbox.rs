@@ -1,7 +1,7 @@
 //! The records of a node, as its bridge reads them.
 
 use cybermesh_proto::consensus::{Decision, EpochChange, OutboxHeads};
-use cybermesh_proto::{Epoch, Height};
+use cybermesh_proto::{Epoch, Height, Refusal};
 use cybermesh_verify::Partition;
 
 /// The node could not return data.
@@ -13,6 +13,9 @@ pub enum StoreReadError {
     /// The node has pruned the data, or began with a newer snapshot.
     #[error("the node does not keep the data")]
     Pruned,
+    /// The node's chain needs a newer bridge.
+    #[error("the chain is too new for this bridge: {0}")]
+    TooNew(Refusal),
 }
 
 /// A record to be written.

@@ -73,11 +73,16 @@ impl TestRegistry {
 
     /// Ends the current epoch at a height and begins one with `n` validators.
     pub fn change_epoch(&mut self, at: u64, n: usize) {
+        self.begin_epoch(at, n, cybermesh_proto::PROTOCOL_VERSION);
+    }
+
+    /// Ends the current epoch at a height and begins one with `n` validators and a protocol version.
+    pub fn begin_epoch(&mut self, at: u64, n: usize, protocol: u32) {
         let last = self.committees.last_mut().unwrap();
         last.ended = Some(Height::new(at));
         let (chain, epoch) = (last.committee.chain, last.committee.epoch.next());
         let root = EpochRoot { height: Height::new(at), block: BlockId(Digest::new([9; 32])) };
-        let committee = Committee::new(chain, epoch, Scheme::Ed25519, validators(n), root);
+        let committee = Committee::new(chain, epoch, Scheme::Ed25519, validators(n), root, protocol);
         self.committees.push(PastCommittee { committee: Arc::new(committee), ended: None });
     }
 
@@ -151,6 +156,10 @@ impl Registry for TestRegistry {
 
     fn committee(&self, epoch: Epoch) -> Option<PastCommittee> {
         self.committees.iter().find(|past| past.committee.epoch == epoch).cloned()
+    }
+
+    fn current(&self) -> Option<Arc<Committee>> {
+        Some(Arc::clone(&self.committees.last()?.committee))
     }
 }
 

@@ -219,14 +219,15 @@ impl Link {
             visit.client.renew_token(&self.member.log_in(&visit.node.name)?);
             visit.logged_in = Instant::now();
         }
-        let decision = visit.client.prove(Some(proven), 0).await?;
+        let decision = visit.client.prove(Some(proven), 0).await;
+        // An epoch change retires keys, even if the decisions after it are too new for this agent.
         let epochs = visit.client.light_client().memory();
         if epochs.ends.len() > self.epochs.ends.len() {
             tracing::info!(event = "agent_epoch", epoch = epochs.ends.len());
             log_failed_save(self.home.save_epochs(&epochs));
             self.epochs = epochs;
         }
-        self.follower.begin(&decision).map_err(|refusal| invalid(visit.node, refusal))
+        self.follower.begin(&decision?).map_err(|refusal| invalid(visit.node, refusal))
     }
 
     fn on_page(&mut self, visit: &mut Visit<'_>, page: SubtreeUpdate) -> Result<(), ClientError> {
@@ -293,6 +294,10 @@ pub(crate) fn describe(error: &ClientError) -> (&'static str, String) {
         ClientError::Refused { refusal, .. } | ClientError::InvalidReply { refusal, .. } => {
             (refusal.code.name(), shortened(&refusal.note))
         }
+        ClientError::TooNew { refusal, .. } => (
+            refusal.code.name(),
+            format!("upgrade the agent, which keeps its last rules: {}", shortened(&refusal.note)),
+        ),
         ClientError::Unreachable { cause, .. } | ClientError::Undecided { cause, .. } => {
             ("unreachable", shortened(cause))
         }
@@ -305,7 +310,7 @@ pub(crate) fn silent(node: &TicketNode, note: &'static str) -> ClientError {
 }
 
 fn invalid(node: &TicketNode, refusal: Refusal) -> ClientError {
-    ClientError::InvalidReply { node: node.name.clone(), refusal }
+    ClientError::invalid_reply(&node.name, refusal)
 }
 
 fn log_failed_save(saved: Result<(), Failure>) {
@@ -323,6 +328,16 @@ mod tests {
         let code = |proof_ms| check_age(proof_ms, 100_000).err().map(|refusal| refusal.code);
         assert_eq!([code(40_000), code(160_000)], [None, None]);
         assert_eq!([code(39_999), code(160_001)], [Some(Code::NodeOldProof), Some(Code::AgentClock)]);
+    }
+
+    #[test]
+    fn too_new_reply_asks_for_an_upgrade_and_costs_the_node_no_rest() {
+        let error = ClientError::invalid_reply("node-1", Refusal::new(Code::ProtocolTooNew, "version 18"));
+        let (code, cause) = describe(&error);
+        assert!(
+            error.is_outage() && code == "protocol.too_new" && cause.starts_with("upgrade the agent"),
+            "{cause}"
+        );
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! The small program `cybermesh-agent`, which is `cybermesh agent` without the commands of administrators.
 
 use std::io::Write as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use cybermesh_agent::{HostCommand, RunArgs};
 use cybermesh_service::Failure;
 
@@ -14,7 +15,24 @@ struct Cli {
     #[command(flatten)]
     run: RunArgs,
     #[command(subcommand)]
-    command: Option<HostCommand>,
+    command: Option<Command>,
+}
+
+#[derive(clap::Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Host(HostCommand),
+    /// Write the man pages.
+    Man {
+        /// Folder for the pages.
+        #[arg(long)]
+        dir: PathBuf,
+    },
+    /// Print the completion script of a shell.
+    Completions {
+        /// The shell to generate the script for.
+        shell: clap_complete::Shell,
+    },
 }
 
 fn main() -> ExitCode {
@@ -35,9 +53,31 @@ fn main() -> ExitCode {
 }
 
 fn run(Cli { run, command }: Cli) -> Result<ExitCode, Failure> {
-    let Some(command) = command else { return cybermesh_agent::run(run).map(|()| ExitCode::SUCCESS) };
-    let report = command.run(run.home())?;
-    write!(std::io::stdout(), "{report}")
-        .map_err(|error| Failure::file("standard output".as_ref(), &error))?;
-    Ok(report.exit.map_or(ExitCode::SUCCESS, |exit| ExitCode::from(exit as u8)))
+    let mut text = Vec::new();
+    let mut exit = None;
+    match command {
+        None => cybermesh_agent::run(run)?,
+        Some(Command::Man { dir }) => write_pages(&dir).map_err(|error| Failure::file(&dir, &error))?,
+        Some(Command::Completions { shell }) => {
+            clap_complete::generate(shell, &mut Cli::command(), "cybermesh-agent", &mut text);
+        }
+        Some(Command::Host(command)) => {
+            let report = command.run(run.home())?;
+            text = report.to_string().into_bytes();
+            exit = report.exit;
+        }
+    }
+    std::io::stdout().write_all(&text).map_err(|error| Failure::file("standard output".as_ref(), &error))?;
+    Ok(exit.map_or(ExitCode::SUCCESS, |exit| ExitCode::from(exit as u8)))
+}
+
+/// The pages are in section 8, because those of `cybermesh agent` have the same names in section 1.
+fn write_pages(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    let mut program = Cli::command().disable_help_subcommand(true);
+    program.build();
+    for command in program.get_subcommands().chain([&program]) {
+        clap_mangen::Man::new(command.clone()).section("8").generate_to(dir)?;
+    }
+    Ok(())
 }

@@ -29,17 +29,23 @@ impl Cluster {
         self.query(async |client| Ok(client)).await
     }
 
-    /// Runs `query` on the first reachable node that has neither halted nor pruned the data.
+    /// Runs `query` on the first reachable node that has neither halted nor pruned the data, and whose reply is not
+    /// too new. One node can claim the latter without proof, so every other failure is reported first.
     pub async fn query<T>(&self, query: impl AsyncFn(Client) -> Result<T, Failure>) -> Result<T, Failure> {
         let mut unreachable = None;
         let mut pruned = None;
+        let mut too_new = None;
         for node in &self.nodes {
             match Client::connect(&self.channels, node, self.chain).await {
+                Err(error @ ClientError::TooNew { .. }) => too_new = Some(error.into()),
                 Err(error) if error.is_outage() => unreachable = Some(error),
                 client => match query(client?).await {
                     Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => pruned = Some(failure),
                     Err(failure) if failure.refusal_code() == Some(Code::NodeHalted) => {
-                        pruned = pruned.or(Some(failure))
+                        pruned = pruned.or(Some(failure));
+                    }
+                    Err(failure) if failure.refusal_code() == Some(Code::ProtocolTooNew) => {
+                        too_new = Some(failure);
                     }
                     result => return result,
                 },
@@ -47,6 +53,6 @@ impl Cluster {
         }
         let no_nodes =
             || ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() };
-        Err(pruned.unwrap_or_else(|| unreachable.unwrap_or_else(no_nodes).into()))
+        Err(pruned.or(unreachable.map(Failure::from)).or(too_new).unwrap_or_else(|| no_nodes().into()))
     }
 }

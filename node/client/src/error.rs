@@ -43,6 +43,14 @@ pub enum ClientError {
         /// The check that failed.
         refusal: Refusal,
     },
+    /// The reply needs a newer program. The node is not to blame, but it may lie, so the client asks the next node.
+    #[error("the reply of {node} is too new, so upgrade this program: {refusal}")]
+    TooNew {
+        /// The node's name.
+        node: String,
+        /// The version that the reply needs.
+        refusal: Refusal,
+    },
 }
 
 impl ClientError {
@@ -64,7 +72,7 @@ impl ClientError {
     /// Returns whether the node serves no request of this client for now, so that the client asks the next node.
     pub fn is_outage(&self) -> bool {
         match self {
-            Self::Unreachable { .. } => true,
+            Self::Unreachable { .. } | Self::TooNew { .. } => true,
             Self::Refused { refusal, .. } => {
                 matches!(refusal.code, Code::NodeAuditLog | Code::NodeIssuerKeys)
             }
@@ -72,7 +80,12 @@ impl ClientError {
         }
     }
 
-    pub(super) fn invalid_reply(node: &str, refusal: Refusal) -> Self {
+    /// Returns the error for a reply that a check has refused.
+    #[must_use]
+    pub fn invalid_reply(node: &str, refusal: Refusal) -> Self {
+        if refusal.code == Code::ProtocolTooNew {
+            return Self::TooNew { node: node.to_owned(), refusal };
+        }
         Self::InvalidReply { node: node.to_owned(), refusal }
     }
 }
@@ -103,6 +116,7 @@ impl From<ClientError> for Failure {
                 because: Some(refusal),
                 remedy: None,
             },
+            ClientError::TooNew { node, refusal } => Self::refused(format!("the reply of {node}"), refusal),
             ClientError::InvalidReply { node, refusal } => Self {
                 exit: Exit::VerificationFailed,
                 what: format!("the reply of {node} failed verification and was discarded"),

@@ -207,6 +207,8 @@ fn unavailable(wanted: &str, failures: &[(Endpoint, ClientError)]) -> SourceErro
     // The advice comes first, because the log cuts long texts.
     let advice = if is_denied {
         " (whole heights need a valid credential with the role auditor for tenant `*`, without limits)"
+    } else if failures.iter().any(|(_, error)| matches!(error, ClientError::TooNew { .. })) {
+        " (protocol.too_new: upgrade this program)"
     } else {
         ""
     };

@@ -5,7 +5,7 @@
 //! completeness of a range of keys.
 //!
 //! **Refusals**: the client refuses replies without a proof, from another chain or a past epoch, or to
-//! another request ([`ClientError::InvalidReply`]).
+//! another request ([`ClientError::InvalidReply`]). A reply of a newer protocol version is [`ClientError::TooNew`].
 //!
 //! **Limits**: one node cannot prove that no newer decision exists, so every result includes its height and
 //! time.
@@ -65,7 +65,7 @@ pub use heights::HeightSource;
 pub use key_signer::KeySigner;
 pub use numbering::{BATCH_EVENTS_MAX, Place, UnsignedEvent, unused_seq};
 pub use pipeline::Pipeline;
-pub use readers::DECISION_AGE_MS_MAX;
+pub use readers::{DECISION_AGE_MS_MAX, unknown_reader};
 pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
 pub use send::{Sent, send};
 pub use source::{Contents, ProvenHeight, Source, SourceError};

@@ -24,6 +24,20 @@ pub(crate) fn check_recent(decision: &Decision) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Says that no reader has a name, and lists the readers with keys.
+pub fn unknown_reader<'a>(name: &str, readers: impl IntoIterator<Item = &'a Reader>) -> String {
+    let usable = readers.into_iter().filter(|reader| !reader.periods.is_empty());
+    let names = Vec::from_iter(usable.map(|reader| reader.name.as_str())).join(", ");
+    format!(
+        "no recent decision shows the reader {name}; {}",
+        if names.is_empty() {
+            "no other reader is known".to_owned()
+        } else {
+            format!("the tenant's readers are {names}")
+        }
+    )
+}
+
 impl Client {
     /// Reads one reader, or returns `None` if the tenant has never had a reader of this name. A removed reader has no
     /// periods.

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use cybermesh_proto::consensus::Item;
-use cybermesh_proto::{ChainId, Class, Code};
+use cybermesh_proto::{ChainId, Class, Code, Refusal};
 use tokio::time::Instant;
 
 use super::{Backoff, Channels, Client, ClientError, Endpoint, ProvenItem};
@@ -45,7 +45,8 @@ pub async fn send(
         let attempt = try_node(channels, node, chain, item).await;
         let wait_ms = wait_within(&attempt, until.saturating_duration_since(Instant::now()));
         let is_refused = is_permanent_refusal(&attempt) && wait_ms.is_none();
-        refusals = if is_refused { refusals + 1 } else { 0 };
+        let is_too_new = matches!(attempt, Err(ClientError::TooNew { .. }));
+        refusals = if is_refused || is_too_new { refusals + 1 } else { 0 };
         let is_unreachable = matches!(attempt, Err(ClientError::Unreachable { .. }));
         failures = if is_unreachable || is_refused { failures + 1 } else { 0 };
         let is_final = attempt.as_ref().is_ok_and(|proven| proven.verified.outcome.class() == Class::Final);
@@ -78,7 +79,7 @@ fn wait_within(attempt: &Result<ProvenItem, ClientError>, remaining: Duration) -
 const fn rank(attempt: &Result<Sent, ClientError>) -> u8 {
     match attempt {
         Err(ClientError::Unreachable { .. }) => 0,
-        Err(ClientError::Refused { .. } | ClientError::InvalidReply { .. }) => 1,
+        Err(ClientError::Refused { .. } | ClientError::InvalidReply { .. } | ClientError::TooNew { .. }) => 1,
         Err(ClientError::Undecided { .. }) => 2,
         Ok(_) => 3,
     }
@@ -99,6 +100,10 @@ async fn try_node(
             _ => "has no outcome yet".to_owned(),
         },
         Err(error @ ClientError::InvalidReply { .. }) => return Err(error),
+        Err(ClientError::TooNew { node, refusal }) => {
+            let note = format!("{}; the node has accepted {id}, which may still be applied", refusal.note);
+            return Err(ClientError::TooNew { node, refusal: Refusal::new(refusal.code, note) });
+        }
         Err(error) => format!("then {error}"),
     };
     Err(ClientError::Undecided { node: node.name.clone(), id, cause })

@@ -99,6 +99,13 @@ fn check(
     threads: usize,
 ) -> Vec<(CheckedItem, AdmissionReply)> {
     let (items, answers): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+    // The checks of an old program would refuse items for good that other nodes accept.
+    if let Some(reason) = shared.upgrade_needed() {
+        for answer in answers {
+            refuse(shared, answer, Refusal::new(Code::NodeNotReady, reason.clone()));
+        }
+        return Vec::new();
+    }
     let (chain, mut fresh) = (shared.genesis.chain(), FreshSeqs::default());
     let results = check_items(shared, &items, threads);
     let mut admitted = Vec::new();
@@ -152,8 +159,9 @@ mod tests {
     fn report(node: &TestNode) -> Vec<u8> {
         let (chain, committee) = (node.shared.genesis.chain(), node.shared.committees.current().unwrap());
         let audit_log = LogState { size: Count::new(1), root: Digest::ZERO };
+        let supported = cybermesh_proto::Supported::by_this_program();
         let statement =
-            LogReportStatement { chain, epoch: Epoch::ZERO, report_seq: Count::new(1), audit_log };
+            LogReportStatement { chain, epoch: Epoch::ZERO, report_seq: Count::new(1), audit_log, supported };
         let (me, signer) = (ValidatorIndex::default(), &*node.members[0].signer);
         encode_canonical(&sign_statement(statement, me, committee.scheme, signer).unwrap())
     }

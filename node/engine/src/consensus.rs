@@ -29,7 +29,7 @@ use crate::handle::{CertifiedHead, NodeState, Rebuild};
 use crate::load::LoadMeter;
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, ConsensusMsg, PayloadWrite, WorkerTask};
-use crate::readiness::Readiness;
+use crate::readiness::{ROLL_BACK, Readiness};
 use crate::shared::Shared;
 use crate::surplus::Surplus;
 use crate::verifier::verify_small;
@@ -73,6 +73,8 @@ pub(crate) struct ConsensusTask {
     /// The number of sync requests so far, which rotates their destination.
     requests: usize,
     status_updated: Option<Instant>,
+    /// The height at which a certificate has contradicted this node.
+    diverged: Option<Height>,
 }
 
 impl ConsensusTask {
@@ -104,6 +106,7 @@ impl ConsensusTask {
             is_fetching: false,
             requests: 0,
             status_updated: None,
+            diverged: None,
         }
     }
 
@@ -261,12 +264,40 @@ impl ConsensusTask {
                 shared.metrics.misbehaved.inc();
                 tracing::warn!(event = "misbehaved", validator = %validator, what = ?what);
             }
-            Effect::Alarm(alarm) => {
-                shared.metrics.alarms.inc();
-                tracing::error!(event = "alarm", what = ?alarm);
-            }
-            Effect::Halt(halt) => shared.halt(halt_reason(&halt)),
+            Effect::Alarm(alarm) => self.raise(&alarm),
+            Effect::Halt(halt) => self.on_halt(&halt),
         }
+    }
+
+    fn raise(&mut self, alarm: &impl std::fmt::Debug) {
+        self.shared.metrics.alarms.inc();
+        tracing::error!(event = "alarm", what = ?alarm);
+        // After a halt of the core, no timer leads to a later update.
+        self.status_updated = None;
+    }
+
+    /// Halts the engine, unless only the program is too old. Such a node has correct data, and goes on serving it.
+    fn on_halt(&mut self, halt: &Halt) {
+        self.raise(halt);
+        let reason = match halt {
+            Halt::UpgradeNeeded { version } => {
+                self.shared.needed_protocol.get_or_init(|| *version);
+                return;
+            }
+            Halt::Failed(Failure::Storage) => "a write or sync failed".into(),
+            Halt::Failed(Failure::Signer) => "the signer failed".into(),
+            Halt::Diverged { height, own, certified } => {
+                self.diverged = Some(*height);
+                format!(
+                    "at height {height} this node's result is {own}, but the certified result is {certified}; the \
+                     node needs the build that the other validators run, so {ROLL_BACK}"
+                )
+            }
+            Halt::Invariant { rule, what } => {
+                format!("rule R{rule} is broken in this node's own state: {what}")
+            }
+        };
+        self.shared.halt(reason);
     }
 
     fn send(&mut self, to: Recipient, outbound: &Outbound) {
@@ -385,17 +416,26 @@ impl ConsensusTask {
             self.grace_ends.is_none() && self.shared.committees.removal_of(&self.shared.key).is_some();
         let obstacle = self.readiness.obstacle(&self.shared, &self.core, &linked);
         let is_caught_up = obstacle.is_none() || self.readiness.follows_chain(&self.core);
+        let needed = self.shared.needed_protocol.get().copied();
+        let (protocol, abstains) = (needed.unwrap_or(self.core.committee().protocol), self.core.abstains());
+        let metrics = &self.shared.metrics;
+        metrics.protocol.set(protocol.into());
+        let is_too_old = needed.is_some() || self.shared.snapshots_too_new.load(Ordering::Relaxed);
+        metrics.upgrade_needed.set(is_too_old.into());
+        metrics.contradicted.set(gauge_of(self.diverged.or(self.core.contradicted())));
+        metrics.abstaining.set(gauge_of(abstains));
         self.shared.status.send_if_modified(|status| {
             status.has_caught_up |= is_caught_up;
+            (status.protocol, status.abstains) = (protocol, abstains);
             let state = match &status.state {
                 NodeState::Halted(reason) => NodeState::Halted(reason.clone()),
                 _ => obstacle.map_or(NodeState::Ready, NodeState::Waiting),
             };
             let certified = self.core.certified();
-            let changed = (status.epoch, status.view, status.certified, &status.state, &status.linked)
-                != (epoch, view, certified, &state, &linked);
+            let changed = (status.epoch, status.view, status.certified, &status.state)
+                != (epoch, view, certified, &state);
             (status.epoch, status.view, status.certified) = (epoch, view, certified);
-            (status.state, status.linked, status.is_removed) = (state, linked, is_removed);
+            (status.state, status.is_removed) = (state, is_removed);
             (status.highest_qc, status.decided_qc) =
                 (Some(self.core.highest_qc()), Some(self.core.decided_qc()));
             changed
@@ -403,21 +443,8 @@ impl ConsensusTask {
     }
 }
 
-fn halt_reason(halt: &Halt) -> String {
-    match halt {
-        Halt::Failed(Failure::Storage) => "a write or sync failed".into(),
-        Halt::Failed(Failure::Signer) => "the signer failed".into(),
-        Halt::Diverged { height, own, certified } => format!(
-            "at height {height} this node's result is {own}, but the certified result is {certified}; the local \
-             state cannot be trusted, so recreate the home and let the node catch up"
-        ),
-        Halt::ResultChanged { height, own, attested } => format!(
-            "at height {height} this node's result is {own}, but it has attested {attested} for the same block; the \
-             program or the local state has changed, so start the previous program, or move `data/state` and \
-             `data/payload` away and let the node join"
-        ),
-        Halt::Invariant { rule, what } => format!("rule R{rule} is broken in this node's own state: {what}"),
-    }
+fn gauge_of(height: Option<Height>) -> i64 {
+    height.map_or(0, |height| i64::try_from(height.get()).unwrap_or(i64::MAX))
 }
 
 /// The timers of the core, one slot for each kind.

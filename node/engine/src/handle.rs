@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use cybermesh_keys::Fast;
 use cybermesh_proto::consensus::ItemKind;
@@ -43,7 +43,7 @@ pub struct CertifiedHead {
 pub enum NodeState {
     /// The node takes part in consensus.
     Ready,
-    /// The node is temporarily not ready, for the given reason.
+    /// The node is not ready, for the given reason, but serves reads.
     Waiting(String),
     /// The node has halted for the given reason, and neither votes nor serves.
     Halted(String),
@@ -59,6 +59,10 @@ pub struct Status {
     pub state: NodeState,
     /// The current epoch.
     pub epoch: Epoch,
+    /// The active protocol version, or 0 without an engine.
+    pub protocol: u32,
+    /// The height from which the node attests nothing, because it has attested another result there.
+    pub abstains: Option<Height>,
     /// The current view.
     pub view: View,
     /// The newest applied height.
@@ -88,6 +92,8 @@ impl Status {
             has_caught_up: matches!(state, NodeState::Ready),
             state,
             epoch: Epoch::ZERO,
+            protocol: 0,
+            abstains: None,
             view: View::ZERO,
             applied: Height::ZERO,
             certified: Height::ZERO,
@@ -209,6 +215,8 @@ pub struct EngineHandle {
     pub bus_feed: Arc<BusFeed>,
     /// The gravest pending reason to fetch a snapshot. The engine only asks, and goes on with its stores.
     pub rebuild: watch::Sender<Option<Rebuild>>,
+    /// Whether the peers' snapshots are too new for this program. The join sets the flag, which changes only the status.
+    pub snapshots_too_new: Arc<AtomicBool>,
     /// A verifier that knows the validators' recent signatures, so that a certificate is cheap to check again.
     pub signatures: Arc<dyn SignatureCheck>,
     /// The newest heartbeat of each validator.
@@ -243,6 +251,7 @@ impl EngineHandle {
             status,
             bus_feed,
             rebuild,
+            snapshots_too_new: Arc::default(),
             signatures: Arc::new(Fast),
             heartbeats: Heartbeats::default(),
             publishing: Publishing::default(),

@@ -11,7 +11,8 @@
 //!
 //! **Failures**: a full disk pauses the engine.
 //! Any other failed write ends the process. A broken invariant, or a result that differs from the
-//! certified result, halts the engine, and [`Status`] gives the reason.
+//! certified result, halts the engine, and [`Status`] gives the reason. In an epoch that is too new for this program, the
+//! engine signs and admits nothing, but answers reads and its peers' requests.
 //!
 //! ```text
 //!                                  safety record
@@ -63,6 +64,7 @@ mod published;
 mod readiness;
 mod recovery;
 mod registry;
+mod replay;
 mod retention;
 mod serve;
 mod shared;
@@ -85,5 +87,6 @@ pub use handle::{
 };
 pub use heartbeats::Heartbeats;
 pub use published::{Peers, Publishing};
+pub use replay::{Replayed, certified_on_disk, replay};
 pub use timed::{TimedBlock, TimedBlocks, TimedEvent};
 pub use verifier::InboundSink;

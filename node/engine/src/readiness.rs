@@ -2,6 +2,7 @@
 //!
 //! An open socket proves nothing, so a validator counts as reached only while its heartbeats arrive.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::Core;
@@ -17,6 +18,10 @@ const BEHIND_GRACE: Duration = Duration::from_secs(1);
 /// A node that is not ready gives its peers 5 s to show newer blocks, before it counts as caught up.
 const LISTEN_TIME: Duration = Duration::from_secs(5);
 
+/// The advice for a node whose program computes other results than the chain.
+pub(crate) const ROLL_BACK: &str = "stop it, install the right build, run `cybermesh rollback`, and start it again \
+    (see docs/operating/upgrades.md)";
+
 /// The time since which the node has been behind the chain.
 #[derive(Default)]
 pub(crate) struct Readiness {
@@ -28,6 +33,18 @@ pub(crate) struct Readiness {
 impl Readiness {
     /// Returns the reason why the node is not ready, if there is one. `linked` lists the keys of the open links.
     pub(crate) fn obstacle(&mut self, shared: &Shared, core: &Core, linked: &[[u8; 32]]) -> Option<String> {
+        if let Some(reason) = shared.upgrade_needed() {
+            return Some(reason);
+        }
+        let obstacle = self.first_obstacle(shared, core, linked)?;
+        // The flag rests on the word of peers, so it explains an obstacle but never is one.
+        if shared.snapshots_too_new.load(Ordering::Relaxed) {
+            return Some("upgrade needed: the peers' snapshots are too new; install a newer release".into());
+        }
+        Some(obstacle)
+    }
+
+    fn first_obstacle(&mut self, shared: &Shared, core: &Core, linked: &[[u8; 32]]) -> Option<String> {
         if let Some(restriction) = shared.disk.space().restriction() {
             return Some(restriction.into());
         }
@@ -51,8 +68,8 @@ impl Readiness {
         }
         if let Some(height) = core.contradicted() {
             return Some(format!(
-                "too many validators attest another result than this node at height {height}; check that all nodes run \
-                 the same version"
+                "too many validators attest another result than this node at height {height}; compare the builds in \
+                 `cybermesh status`, and on each node with a wrong build: {ROLL_BACK}"
             ));
         }
         if let Some(height) = core.missing_blocks_above() {
@@ -67,15 +84,22 @@ impl Readiness {
         if !core.is_ready() {
             return Some("the node is asking its peers for the statements that it signed earlier".into());
         }
+        if core.is_fenced() {
+            return Some("the node has lost its safety record, and votes once the other validators have passed its fence".into());
+        }
         if self.is_behind(shared, core) {
             return Some("the node is catching up and cannot validate new blocks yet".into());
         }
-        let certified = core.certified();
-        core.is_stalled().then(|| {
-            format!(
-                "events wait, but no height above {certified} gets a certificate; check the other validators"
-            )
-        })
+        if !core.is_stalled() {
+            return None;
+        }
+        let advice = match core.abstains() {
+            Some(height) => format!(
+                "this node attests nothing from height {height} on, because it has attested another result: {ROLL_BACK}"
+            ),
+            None => "check the other validators".into(),
+        };
+        Some(format!("events wait, but no height above {} gets a certificate; {advice}", core.certified()))
     }
 
     /// Returns whether the node has a certified block and learns of no block that it lacks.

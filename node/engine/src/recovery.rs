@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_consensus::record::Writer;
-use cybermesh_consensus::{Config, Generation, Quarantine, SafetyRecord, Start, StoredRecord};
+use cybermesh_consensus::{Config, Generation, Halt, Quarantine, SafetyRecord, Start, StoredRecord};
 use cybermesh_proto::consensus::{Block, Committee, Decision, DecisionCertificate, EpochChange, Header};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::{Fixed, Wire, decode_canonical};
@@ -18,9 +18,12 @@ use crate::{EngineError, clock};
 
 /// Leader election depends on the headers of the last 11 windows of 2n views.
 const WINDOWS: u64 = 11;
-/// Recovery loads at most 1,024 blocks above the applied height. More blocks exist only after a lost state
-/// store or a long execution lag. In that case the core requests the blocks from its peers in chunks.
+/// After a lost store, recovery loads at most 1,024 blocks above the applied height. The core requests a longer chain
+/// from its peers in chunks.
 const BLOCKS_ABOVE_MAX: usize = 1024;
+/// After a rollback of all validators, no peer serves a longer chain. Recovery therefore loads the lowest 16,384 blocks,
+/// which are about two days of empty blocks and 200 MB with four validators. The next start loads the following ones.
+const BLOCKS_UNDONE_MAX: usize = 16 * 1024;
 
 /// The stores and settings that recovery reads.
 pub(crate) struct Recovery<'a> {
@@ -67,7 +70,7 @@ impl Recovery<'_> {
     }
 
     /// Returns the committees up to the applied height. After a lost state store, the stored epoch changes
-    /// can lead beyond that height.
+    /// can lead beyond that height, or name another result than a bad build has computed.
     fn committees(&self) -> Result<Vec<Arc<Committee>>, EngineError> {
         let mut committees = vec![Arc::new(self.genesis.committee())];
         let mut epoch = Epoch::ZERO;
@@ -77,6 +80,13 @@ impl Recovery<'_> {
             let Some(old) = committees.last().filter(|_| epoch_change.decision.height <= newest) else {
                 break;
             };
+            // A snapshot lacks the decisions of earlier epochs.
+            let height = epoch_change.decision.height;
+            if height >= self.state.oldest_decision()
+                && self.state.decision(height)?.is_some_and(|own| own != epoch_change.decision)
+            {
+                break;
+            }
             committees.push(Arc::new(old.after(&epoch_change.decision, epoch_change.next)));
             epoch = epoch.next();
         }
@@ -126,14 +136,23 @@ impl Recovery<'_> {
         )))
     }
 
+    /// Fills in the newest certificate of an applied result. A certificate of another result halts the core.
     fn certified(&self, start: &mut Start, newest: Height) -> Result<(), EngineError> {
-        let mut certified = Height::ZERO;
-        if let Some((height, bytes)) = self.payload.certificate_to(newest)? {
+        let mut highest = newest;
+        while let Some((height, bytes)) = self.payload.certificate_to(highest)?
+            && let Some(decision) = self.state.decision(height)?
+        {
             let certificate: DecisionCertificate = decode_stored(&bytes)?;
-            let decision = self.state.decision(height)?;
-            start.certified = decision.map(|decision| Box::new((decision, certificate)));
-            certified = height;
+            if certificate.decision == decision.hash() {
+                start.certified = Some(Box::new((decision, certificate)));
+                break;
+            }
+            start.diverged =
+                Some(Halt::Diverged { height, own: decision.hash(), certified: certificate.decision });
+            let Some(below) = height.get().checked_sub(1) else { break };
+            highest = Height::new(below);
         }
+        let certified = start.certified.as_ref().map_or(Height::ZERO, |pair| pair.0.height);
         start.uncertified = self.decisions(certified.next(), newest)?;
         Ok(())
     }
@@ -160,8 +179,7 @@ impl Recovery<'_> {
         Ok(headers)
     }
 
-    /// Returns `tips` and their stored ancestors above `height`, lowest first. The result is empty if it
-    /// would exceed the limit.
+    /// Returns `tips` and their stored ancestors above `height`, lowest first, within the limits.
     fn blocks_above(&self, height: Height, tips: Vec<BlockId>) -> Result<Vec<Arc<Block>>, EngineError> {
         let mut found = BTreeMap::new();
         for tip in tips {
@@ -172,8 +190,11 @@ impl Recovery<'_> {
                 if found.insert(key, Arc::new(block)).is_some() {
                     break;
                 }
-                if found.len() > BLOCKS_ABOVE_MAX {
+                if self.lost_store && found.len() > BLOCKS_ABOVE_MAX {
                     return Ok(Vec::new());
+                }
+                if found.len() > BLOCKS_UNDONE_MAX {
+                    found.pop_last();
                 }
             }
         }
@@ -200,6 +221,10 @@ fn decode_stored<T: Wire>(bytes: &[u8]) -> Result<T, EngineError> {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_consensus::{Core, Effect};
+    use cybermesh_fixtures::fake;
+    use cybermesh_proto::ValidatorIndex;
+    use cybermesh_proto::consensus::QuorumSignatures;
     use cybermesh_proto::wire::encode_canonical;
     use cybermesh_state::Payload;
 
@@ -207,14 +232,21 @@ mod tests {
     use crate::test_node::TestNode;
 
     #[test]
-    fn too_many_unapplied_blocks_are_not_loaded() {
-        let node = TestNode::new();
-        let (shared, chain) = (&node.shared, node.chain(BLOCKS_ABOVE_MAX as u64 + 1));
-        let ids: Vec<_> = chain.iter().map(|block| block.header.id()).collect();
-        let bytes: Vec<_> = chain.iter().map(|block| encode_canonical(&**block)).collect();
-        let payloads: Vec<_> =
-            ids.iter().zip(&bytes).map(|(id, bytes)| Payload::Block(Height::ZERO, *id, bytes)).collect();
-        shared.payload.put(&payloads).unwrap();
+    fn stored_epoch_change_of_another_result_halts_the_core_in_the_old_epoch() {
+        let mut node = TestNode::new();
+        node.apply_first(&Arc::default());
+        let (shared, height) = (&node.shared, Height::new(1));
+        let own = shared.state.decision(height).unwrap().unwrap();
+        let decision = Decision { next_protocol_version: own.protocol_version + 1, ..own.clone() };
+        let signers = (0..3).map(|index| (ValidatorIndex::new(index).unwrap(), fake::signature()));
+        let attestations = QuorumSignatures::new(signers.collect()).unwrap();
+        let (epoch, view, certified) = (own.epoch, own.view, decision.hash());
+        let certificate = DecisionCertificate { epoch, view, height, decision: certified, attestations };
+        let certificate_bytes = encode_canonical(&certificate);
+        let change =
+            encode_canonical(&EpochChange { decision, certificate, next: shared.genesis.committee().set });
+        let stored = [Payload::EpochChange(epoch, &change), Payload::Certificate(height, &certificate_bytes)];
+        shared.payload.put(&stored).unwrap();
         let recovery = Recovery {
             genesis: &shared.genesis,
             key: None,
@@ -224,8 +256,36 @@ mod tests {
             state: &shared.state,
             payload: &shared.payload,
         };
+        let (core, effects) = Core::start(recovery.read().unwrap().start);
+        assert_eq!((core.committee().epoch, core.certified()), (epoch, Height::ZERO));
+        assert_eq!(
+            effects.last(),
+            Some(&Effect::Halt(Halt::Diverged { height, own: own.hash(), certified }))
+        );
+    }
+
+    #[test]
+    fn long_chain_of_unapplied_blocks_is_loaded_only_without_a_lost_store() {
+        let node = TestNode::new();
+        let (shared, chain) = (&node.shared, node.chain(BLOCKS_ABOVE_MAX as u64 + 1));
+        let ids: Vec<_> = chain.iter().map(|block| block.header.id()).collect();
+        let bytes: Vec<_> = chain.iter().map(|block| encode_canonical(&**block)).collect();
+        let payloads: Vec<_> =
+            ids.iter().zip(&bytes).map(|(id, bytes)| Payload::Block(Height::ZERO, *id, bytes)).collect();
+        shared.payload.put(&payloads).unwrap();
+        let mut recovery = Recovery {
+            genesis: &shared.genesis,
+            key: None,
+            config: Config::default(),
+            record: &FoundRecord { bytes: Vec::new(), first_boot: true },
+            lost_store: true,
+            state: &shared.state,
+            payload: &shared.payload,
+        };
         let above = |tip: usize| recovery.blocks_above(Height::ZERO, vec![ids[tip - 1]]).unwrap();
         assert_eq!(above(BLOCKS_ABOVE_MAX), chain[..BLOCKS_ABOVE_MAX]);
         assert!(above(BLOCKS_ABOVE_MAX + 1).is_empty());
+        recovery.lost_store = false;
+        assert_eq!(recovery.blocks_above(Height::ZERO, vec![ids[BLOCKS_ABOVE_MAX]]).unwrap(), chain);
     }
 }

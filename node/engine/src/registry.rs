@@ -6,6 +6,7 @@ use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{active_key_at, end_of};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{Checker, KnownKey, PastCommittee, Registry, Unreadable};
+use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::genesis::AdministratorSet;
 use cybermesh_proto::{Epoch, Height, Kid};
 
@@ -66,6 +67,10 @@ impl Registry for StateRegistry<'_> {
     fn committee(&self, epoch: Epoch) -> Option<PastCommittee> {
         let committee = self.shared.committees.of(epoch)?;
         Some(PastCommittee { committee, ended: self.shared.committees.end_of(epoch) })
+    }
+
+    fn current(&self) -> Option<Arc<Committee>> {
+        self.shared.committees.current()
     }
 }
 

@@ -34,7 +34,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 const SEGMENT_PAUSE: Duration = Duration::from_millis(50);
 /// The thread looks for small files only every 20 s, because RocksDB holds its lock while it lists all files.
 const MERGE_PAUSE: Duration = Duration::from_secs(20);
-/// A restart needs the undo records from the certified height on. The node keeps 256 earlier ones as a margin.
+/// A restart and a rollback need the undo records from the certified height on. The replay check reads 256 earlier ones.
 const UNDO_HEIGHTS: u64 = 256;
 /// Near the reserve, the node gives up 1/4 of the unpublished heights at a time.
 const GIVE_UP_SHARES: u64 = 4;

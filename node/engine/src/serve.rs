@@ -182,7 +182,8 @@ mod tests {
         node.members[3] = cluster::members("successor", 1).remove(0);
         let current = node.shared.committees.current().unwrap();
         let set = cluster::set_of(&node.members);
-        let next = Committee::new(current.chain, Epoch::new(1), current.scheme, set, current.root);
+        let next =
+            Committee::new(current.chain, Epoch::new(1), current.scheme, set, current.root, current.protocol);
         node.shared.committees.insert(Arc::new(next));
         let new = node.batch(1, 2, &node.producer);
         let ids = [old, new].map(|batch| {

@@ -1,7 +1,7 @@
 //! The state that the threads share, and the handling of fatal errors.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 
 use cybermesh_consensus::codec::Committees as _;
 use cybermesh_consensus::{Input, ToSign};
@@ -11,6 +11,7 @@ use cybermesh_mempool::{DiskSpace, Input as BatchInput, Rules};
 use cybermesh_proto::consensus::Heartbeat;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::network::{Network, Peer, RawMessage};
+use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs};
 use cybermesh_state::{PayloadStore, StateError, StateReader, end_process};
@@ -66,6 +67,9 @@ pub(crate) struct Shared {
     pub(crate) certified: watch::Sender<CertifiedHead>,
     pub(crate) status: watch::Sender<Status>,
     pub(crate) rebuild: watch::Sender<Option<Rebuild>>,
+    /// The active protocol version, once this program has met one that it cannot run. The node then only serves.
+    pub(crate) needed_protocol: OnceLock<u32>,
+    pub(crate) snapshots_too_new: Arc<AtomicBool>,
     /// The newest generation of the safety record whose sync has returned.
     pub(crate) synced: AtomicU64,
 }
@@ -96,6 +100,7 @@ impl Shared {
         });
         let status = Status {
             epoch: parts.committees.newest(),
+            protocol: parts.committees.current().map_or(0, |committee| committee.protocol),
             applied: parts.state.newest().height,
             ..Status::new(NodeState::Waiting("the node is starting".into()))
         };
@@ -138,6 +143,8 @@ impl Shared {
             certified: watch::Sender::new(head),
             status: watch::Sender::new(status),
             rebuild: watch::Sender::new(None),
+            needed_protocol: OnceLock::new(),
+            snapshots_too_new: Arc::default(),
         }
     }
 
@@ -153,6 +160,7 @@ impl Shared {
         );
         EngineHandle {
             rebuild: self.rebuild.clone(),
+            snapshots_too_new: Arc::clone(&self.snapshots_too_new),
             signatures: self.signatures.clone(),
             heartbeats: self.heartbeats.clone(),
             publishing: Publishing(Arc::downgrade(&self.published)),
@@ -163,6 +171,15 @@ impl Shared {
     /// Returns the reason why the node cannot sign now.
     pub(crate) fn signer_outage(&self) -> Option<String> {
         self.signer.outage().map(|reason| format!("the node cannot sign: {reason}"))
+    }
+
+    /// Returns the reason why this program can no longer follow the chain.
+    pub(crate) fn upgrade_needed(&self) -> Option<String> {
+        let (version, supported) = (self.needed_protocol.get()?, Supported::by_this_program());
+        Some(format!(
+            "upgrade needed: the chain runs protocol version {version}, but this program supports {supported}; \
+             install a newer release, and restart the node"
+        ))
     }
 
     /// The newest certified height.
@@ -212,7 +229,7 @@ impl Shared {
         reason.raise(&self.rebuild);
     }
 
-    /// Halts the engine and publishes the reason. The node sends no further messages. Use [`Self::or_halt`]
+    /// Halts the engine and publishes the reason. The node sends no further messages, but keeps its links. Use [`Self::or_halt`]
     /// for store errors.
     pub(crate) fn halt(&self, reason: impl std::fmt::Display) {
         let reason = reason.to_string();

@@ -7,7 +7,7 @@
 //!   sync requests.
 //! - The `snapshots` thread ([`run_snapshots`]) serves peers that join, so no batch waits behind a scan.
 //!
-//! A peer that delivers an invalid message is penalized.
+//! A peer that delivers an invalid message is penalized, unless the message may only be too new for this program.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ impl InboundSink {
     pub fn on_event(&self, event: NetworkEvent) {
         let shared = &self.0;
         match event {
-            NetworkEvent::Message(raw) => self.on_message(raw),
+            NetworkEvent::Message(raw) => return self.on_message(raw),
             NetworkEvent::Connected(peer, key) => {
                 shared.committees.on_connected(peer, key);
                 if let Some(index) = shared.committees.index_of(peer, shared.committees.newest()) {
@@ -50,12 +50,21 @@ impl InboundSink {
             }
             NetworkEvent::Disconnected(peer) => shared.committees.on_disconnected(peer),
         }
+        shared.status.send_modify(|status| status.linked = shared.committees.links());
     }
 
     fn on_message(&self, raw: RawMessage) {
         let shared = &self.0;
         if raw.kind == Kind::RecordsResponse {
             return shared.published.on_response(raw);
+        }
+        // A node that is too old only answers requests. A heartbeat of an older epoch asks for the epoch change.
+        let requests = [Kind::SyncRequest, Kind::SnapshotRequest, Kind::RecordsRequest, Kind::Heartbeat];
+        if !requests.contains(&raw.kind) && shared.needed_protocol.get().is_some() {
+            if let Some(id) = raw.gossip_id {
+                shared.network.report_validation(id, MessageAcceptance::Ignore);
+            }
+            return;
         }
         if raw.kind.transport() == Transport::Payload {
             return shared.offer_task(raw.from, WorkerTask::Verify(raw));
@@ -144,6 +153,10 @@ fn decode_small(shared: &Shared, raw: &RawMessage) -> Result<Option<Input>, Refu
 fn reject(shared: &Shared, raw: &RawMessage, refusal: &Refusal) -> MessageAcceptance {
     shared.metrics.refused.with_label_values(&[raw.kind.name(), refusal.code.name()]).inc();
     tracing::warn!(event = "refused", from = raw.from.0, kind = raw.kind.name(), refusal = %refusal);
+    // The engine does not know the peer's versions, so it cannot tell a newer format from a false claim of one.
+    if refusal.code == Code::ProtocolTooNew || shared.needed_protocol.get().is_some() {
+        return MessageAcceptance::Ignore;
+    }
     // For gossip, the network penalizes the peer when it gets the `Reject`.
     if raw.gossip_id.is_none() {
         shared.network.penalize(raw.from);
@@ -215,8 +228,10 @@ fn check_batch(shared: &Shared, batch: Arc<Verified<Batch>>) {
             tracing::warn!(event = "batch_refused", author = %author, refusal = %refusal);
             // The penalty goes to the author, because the delivering peer may not have checked the items. Age
             // and epoch errors depend on the progress of this node, so they carry no penalty.
-            let depends_on_progress = [Code::BatchRegistryAge, Code::BatchEvidenceAge, Code::EpochOther];
+            let depends_on_progress =
+                [Code::BatchRegistryAge, Code::BatchEvidenceAge, Code::EpochOther, Code::ProtocolTooNew];
             if !depends_on_progress.contains(&refusal.code)
+                && shared.needed_protocol.get().is_none()
                 && let Some(author) = shared.committees.link_to(author, epoch)
             {
                 shared.network.penalize(author);
@@ -337,6 +352,24 @@ mod tests {
         raw.gossip_id = None;
         assert!(verify_small(&node.shared, &raw, |_| true).is_none());
         assert_eq!(*node.network.penalized.lock().unwrap(), [Peer(2)]);
+    }
+
+    #[test]
+    fn node_that_is_too_old_penalizes_no_peer_and_takes_only_requests() {
+        let node = TestNode::new();
+        node.shared.needed_protocol.set(u32::MAX).unwrap();
+        let raw = |kind| RawMessage { from: Peer(1), kind, bytes: vec![0; 100], gossip_id: None };
+        assert!(verify_small(&node.shared, &raw(Kind::Vote), |_| true).is_none());
+        let unregistered = NamedSigner::new("unregistered", &[Algorithm::Ed25519]);
+        check_batch(&node.shared, node.batch(2, 2, &unregistered));
+        assert_eq!(*node.network.penalized.lock().unwrap(), []);
+
+        let sink = InboundSink(Arc::clone(&node.shared));
+        for kind in [Kind::Vote, Kind::Batch, Kind::SyncRequest, Kind::SnapshotRequest] {
+            sink.on_event(NetworkEvent::Message(raw(kind)));
+        }
+        let shared = &node.shared;
+        assert_eq!([shared.consensus.depth(), shared.workers.depth(), shared.snapshots.depth()], [1, 0, 1]);
     }
 
     #[test]

@@ -279,6 +279,26 @@ fn node_that_gets_no_certificate_is_not_ready_and_names_contradicting_results() 
 }
 
 #[test]
+fn node_that_a_quorum_contradicts_halts_with_the_remedy_and_still_reports_its_links() {
+    run(async |cluster| {
+        let node = cluster.node(0).handle().clone();
+        cluster.poll_until(|| node.status.borrow().state == NodeState::Ready).await;
+        cluster.lose(Some(Kind::Attestation));
+        let id = cluster.submit(0, 1).await;
+        cluster.poll_until(|| node.state.has_final_outcome(&id).unwrap()).await;
+        let newest = node.state.decision(node.state.newest().height).unwrap().unwrap();
+        let other = AttestationStatement::of(&Decision { time_us: newest.time_us.next(), ..newest });
+        (1..4).for_each(|author| cluster.attest(author, other.clone()));
+        cluster.poll_until(|| node.status.borrow().refusal().is_some()).await;
+        assert!(node.status.borrow().refusal().unwrap().note.contains("`cybermesh rollback`"));
+
+        assert_eq!(node.status.borrow().linked.len(), 3);
+        cluster.link(0, 3, false);
+        assert_eq!(node.status.borrow().linked.len(), 2);
+    });
+}
+
+#[test]
 fn node_that_keeps_only_what_consensus_needs_restarts_and_votes() {
     run(async |cluster| {
         cluster.retention = Retention { bytes_max: Some(0), heights_min: 0, ..Retention::FULL_HISTORY };

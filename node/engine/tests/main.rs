@@ -5,4 +5,5 @@ mod agents;
 mod common;
 mod four;
 mod lost_state;
+mod rollback;
 mod versions;

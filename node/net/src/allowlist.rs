@@ -18,7 +18,7 @@ use libp2p::PeerId;
 
 use crate::handle::Membership;
 use crate::peer::peer_id;
-use crate::{KeyExchange, LinkError, Member, PeerRole};
+use crate::{KeyExchange, LinkError, Member, PeerRole, Program};
 
 /// The role of an allowed peer, with the keys that the peer has to prove.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,7 +56,8 @@ struct Lists {
     /// Whether all configured peers are accepted, because this node reaches too few members.
     fallback: bool,
     banned: BTreeMap<PeerId, Instant>,
-    key_exchange: BTreeMap<PeerId, KeyExchange>,
+    /// The result of each peer's newest successful handshake.
+    greeted: BTreeMap<PeerId, (KeyExchange, Program)>,
     error: BTreeMap<PeerId, LastError>,
 }
 
@@ -119,9 +120,9 @@ impl PeerAllowlist {
         let before = lists.all();
         change(&mut lists);
         let after = lists.all();
-        let Lists { banned, key_exchange, error, .. } = &mut *lists;
+        let Lists { banned, greeted, error, .. } = &mut *lists;
         banned.retain(|peer, _| after.contains_key(peer));
-        key_exchange.retain(|peer, _| after.contains_key(peer));
+        greeted.retain(|peer, _| after.contains_key(peer));
         error.retain(|peer, _| after.contains_key(peer));
         before.into_iter().filter(|(peer, was)| after.get(peer) != Some(was)).map(|(peer, _)| peer).collect()
     }
@@ -146,9 +147,9 @@ impl PeerAllowlist {
     }
 
     /// Records a successful handshake.
-    pub(crate) fn record_success(&self, peer: PeerId, key_exchange: KeyExchange) {
+    pub(crate) fn record_success(&self, peer: PeerId, key_exchange: KeyExchange, program: Program) {
         let mut lists = self.lists();
-        lists.key_exchange.insert(peer, key_exchange);
+        lists.greeted.insert(peer, (key_exchange, program));
         lists.error.remove(&peer);
     }
 
@@ -178,7 +179,11 @@ impl PeerAllowlist {
     }
 
     pub(crate) fn key_exchange(&self, peer: &PeerId) -> KeyExchange {
-        self.lists().key_exchange.get(peer).copied().unwrap_or(KeyExchange::Other)
+        self.lists().greeted.get(peer).map_or(KeyExchange::Other, |(key_exchange, _)| *key_exchange)
+    }
+
+    pub(crate) fn program(&self, peer: &PeerId) -> Option<Program> {
+        self.lists().greeted.get(peer).map(|(_, program)| program.clone())
     }
 
     pub(crate) fn last_error(&self, peer: &PeerId) -> Option<LinkError> {

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_fixtures::keys::validator_keys as keys;
+use cybermesh_proto::network::NetworkEvent;
 use cybermesh_proto::peer::Kind;
+use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::{ChainId, Digest};
 use futures::{AsyncRead, AsyncWrite, AsyncWriteExt as _, StreamExt as _};
 use libp2p::identity::Keypair;
@@ -24,7 +26,7 @@ use crate::handshake::{Handshake, HandshakeConfig};
 use crate::metrics::Metrics;
 use crate::peer::peer_id;
 use crate::start::swarm;
-use crate::{AllowedIps, EventReceiver, Member, NetworkHandle, Settings, start};
+use crate::{AllowedIps, EventReceiver, Member, NetworkHandle, Program, Settings, start};
 
 /// The protocols that a peer must support to stay connected.
 const PROTOCOLS: [&str; 4] =
@@ -98,11 +100,19 @@ fn members() -> Vec<Member> {
     [1, 2].map(|seed| Member::from(&keys(seed).validator("validator").unwrap())).into()
 }
 
+/// The newest protocol version of the honest node.
+const NEWEST: u32 = 17;
+
+fn program(max: u32) -> Program {
+    Program { build: format!("build-{max}"), supported: Supported { min: NEWEST, max } }
+}
+
 /// Starts an honest node with the keys of the first member.
 async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Multiaddr) {
     rustls::crypto::aws_lc_rs::default_provider().install_default().ok();
     let settings = Settings {
         chain: ChainId(Digest::new([1; 32])),
+        program: program(NEWEST),
         listen: vec![([127, 0, 0, 1], 0).into()],
         network_key: keys(1).network_seed().unwrap(),
         signer: Arc::new(keys(1)),
@@ -122,11 +132,16 @@ async fn host(registry: &Registry) -> (NetworkHandle, EventReceiver, PeerId, Mul
 
 /// Builds a Byzantine peer with the keys of the second member.
 fn byzantine_peer(protocol: &'static str) -> Swarm<RawWriter> {
+    peer_of(program(NEWEST), protocol)
+}
+
+fn peer_of(program: Program, protocol: &'static str) -> Swarm<RawWriter> {
     let allowlist = Arc::new(PeerAllowlist::new(&[], std::iter::empty()));
     allowlist.replace(&crate::handle::Membership { members: members(), removed: Vec::new() });
     let identity = Keypair::ed25519_from_bytes(keys(2).network_seed().unwrap()).unwrap();
     let config = HandshakeConfig {
         chain: ChainId(Digest::new([1; 32])),
+        program,
         network_key: members()[1].network,
         signer: Arc::new(keys(2)),
         signing: Arc::default(),
@@ -173,6 +188,24 @@ async fn oversized_frame_is_penalized() {
     let length = u32::try_from(Kind::Vote.bytes_max()).unwrap() + 1;
     let head = [&[Kind::Vote as u8], length.to_be_bytes().as_slice()].concat();
     assert_penalized_for("/cybermesh/small/1", head).await;
+}
+
+#[tokio::test]
+async fn unknown_kind_is_penalized_unless_the_peer_supports_a_newer_version() {
+    let bytes = vec![200, 0, 0, 0, 2, 9, 9, Kind::Vote as u8, 0, 0, 0, 1, 7];
+    assert_penalized_for("/cybermesh/small/1", bytes.clone()).await;
+
+    let (network, mut events, host, address) = host(&Registry::new()).await;
+    let mut newer = peer_of(program(NEWEST + 1), "/cybermesh/small/1");
+    newer.behaviour_mut().send_request_with_addresses(&host, bytes, vec![address]);
+    tokio::spawn(async move { while newer.next().await.is_some() {} });
+    let next = loop {
+        if let NetworkEvent::Message(message) = within(events.next()).await.unwrap() {
+            break message;
+        }
+    };
+    assert_eq!((next.kind, next.bytes), (Kind::Vote, vec![7]));
+    assert!(network.peers().iter().all(|peer| peer.penalty == 0.0));
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use crate::allowlist::{AllowedPeer, PeerAllowlist};
 use crate::metrics::Metrics;
 use crate::peer::network_key;
-use crate::{KeyExchange, LinkError, NetError};
+use crate::{KeyExchange, LinkError, NetError, Program};
 use proof::{GREETING_BYTES, HandshakeStatement, SIGNATURE_MAX, Side, greeting, parse_greeting};
 
 /// The handshake may take 8 s, many times more than three intercontinental round trips on a loaded machine.
@@ -46,6 +46,7 @@ pub(crate) const SOCKET_BUFFER: usize = 32 * 1024;
 /// The identity of this node and its policy for peers.
 pub(crate) struct HandshakeConfig {
     pub chain: ChainId,
+    pub program: Program,
     pub network_key: Fixed<32>,
     pub signer: Arc<dyn Signer>,
     /// Handshakes sign one at a time, so that they cannot crowd the votes out of a token's queue.
@@ -133,8 +134,8 @@ impl Handshake {
                 tracing::warn!(event = "other_peer_at_address", peer = %expected, found = %peer);
                 return Err(HandshakeError::Refused(Code::PeerHandshake));
             }
-            self.config.authenticate(&mut stream, peer, side).await?;
-            self.config.allowlist.record_success(peer, KeyExchange::of(stream.get_ref().1));
+            let program = self.config.authenticate(&mut stream, peer, side).await?;
+            self.config.allowlist.record_success(peer, KeyExchange::of(stream.get_ref().1), program);
             Ok((peer, BufWriter::with_capacity(SOCKET_BUFFER, stream)))
         };
         let outcome = timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(HandshakeError::TimedOut));
@@ -156,23 +157,24 @@ impl Handshake {
 }
 
 impl HandshakeConfig {
-    /// Exchanges greeting, proof and result with the peer.
+    /// Exchanges greeting, proof and result with the peer, and returns the peer's program.
     async fn authenticate<C>(
         &self,
         stream: &mut TlsStream<C>,
         peer: PeerId,
         side: Side,
-    ) -> Result<(), HandshakeError>
+    ) -> Result<Program, HandshakeError>
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
         let key_exchange = KeyExchange::of(stream.get_ref().1);
         let channel = channel(stream)?;
-        send(stream, &greeting(self.chain)).await?;
+        send(stream, &greeting(self.chain, &self.program)).await?;
         let mut bytes = [0; GREETING_BYTES];
         stream.read_exact(&mut bytes).await?;
 
-        let checked = self.precheck(peer, parse_greeting(&bytes), key_exchange);
+        let (chain, program) = parse_greeting(&bytes).unzip();
+        let checked = self.precheck(peer, chain, key_exchange);
         let (own, other) = match &checked {
             Ok((_, key)) => {
                 let chain = self.chain;
@@ -201,7 +203,8 @@ impl HandshakeConfig {
         send(stream, &result.err().map_or(0, Code::number).to_be_bytes()).await?;
         let code = read_u16(stream).await?;
         result.map_err(HandshakeError::Refused)?;
-        refused_by_peer(code)
+        refused_by_peer(code)?;
+        program.ok_or(HandshakeError::Refused(Code::PeerHandshake))
     }
 
     /// Runs the checks that need no signature, so a peer that fails them is cheap to refuse.

@@ -11,7 +11,8 @@
 //!
 //! **Refusals**: the network refuses unknown peers, peers of other chains and, if configured, classical key
 //! exchange. The refused peer receives a stable code, which [`NetworkHandle::peers`] shows. A frame that
-//! exceeds the limit of its kind is refused before it is read. An address outside [`AllowedIps`] is never
+//! exceeds the limit of its kind is refused before it is read. So is a frame of an unknown kind, but the frame of a
+//! peer with a newer [`Program`] is only dropped. An address outside [`AllowedIps`] is never
 //! dialled, and its connections are closed before the handshake.
 //!
 //! **Delivery is not guaranteed.** A message that meets a full queue is dropped and counted, and consensus
@@ -78,6 +79,6 @@ pub use announcement::is_announceable;
 pub use error::NetError;
 pub use events::EventReceiver;
 pub use handle::NetworkHandle;
-pub use peer::{KeyExchange, LinkError, LinkState, PeerRole, PeerState};
+pub use peer::{KeyExchange, LinkError, LinkState, PeerRole, PeerState, Program};
 pub use settings::{Member, PeerAddress, Settings};
 pub use start::start;

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use cybermesh_proto::Code;
 use cybermesh_proto::network::Peer;
+use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::wire::Fixed;
 use libp2p::PeerId;
 use libp2p::identity::{PublicKey, ed25519};
@@ -77,6 +78,17 @@ pub struct LinkState {
     pub since: SystemTime,
     /// The round-trip time of the last ping.
     pub round_trip: Option<Duration>,
+    /// The program that the peer named in its newest handshake.
+    pub program: Option<Program>,
+}
+
+/// A node's own word about its program.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Program {
+    /// The name of the build. The handshake carries its first 32 bytes.
+    pub build: String,
+    /// The protocol versions that the program can run.
+    pub supported: Supported,
 }
 
 /// Returns the libp2p peer id of a network key.

@@ -14,12 +14,14 @@ use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use zeroize::Zeroizing;
 
-use crate::{AllowedIps, NetError};
+use crate::{AllowedIps, NetError, Program};
 
 /// The settings with which a network starts.
 pub struct Settings {
     /// The chain of this node. Peers of other chains are refused.
     pub chain: ChainId,
+    /// The program that this node names in its handshakes.
+    pub program: Program,
     /// The listen addresses. Port 0 selects a free port, which [`crate::NetworkHandle::listening`] reports.
     pub listen: Vec<SocketAddr>,
     /// The seed of this node's network key (Ed25519).

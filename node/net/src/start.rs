@@ -66,6 +66,7 @@ pub fn start(
     let allowlist = Arc::new(PeerAllowlist::new(&settings.observers, known.iter().map(|(peer, _)| *peer)));
     let config = HandshakeConfig {
         chain: settings.chain,
+        program: settings.program.clone(),
         network_key: network_key(&own).ok_or_else(own_key)?,
         signer: settings.signer,
         signing: Arc::default(),
@@ -91,6 +92,7 @@ pub fn start(
     let directory = Arc::new(Directory::default());
     let mut swarm_task = SwarmTask {
         own,
+        protocol_max: settings.program.supported.max,
         swarm,
         allowlist,
         allowed_ips: settings.allowed_ips,

@@ -47,6 +47,8 @@ const FALLBACK_AFTER: Duration = Duration::from_secs(5);
 /// The owner of connections, gossip and dialling.
 pub(crate) struct SwarmTask {
     pub own: PeerId,
+    /// The newest protocol version that this node can run.
+    pub protocol_max: u32,
     pub swarm: Swarm<Behaviour>,
     pub allowlist: Arc<PeerAllowlist>,
     pub allowed_ips: AllowedIps,
@@ -233,6 +235,7 @@ impl SwarmTask {
             remote: link.remote(),
             since: link.since,
             round_trip: link.round_trip,
+            program: self.allowlist.program(peer),
         });
         Some(PeerState {
             name,

@@ -17,6 +17,10 @@ const CASE: &str = "ENVIRONMENT_CASE";
 fn attempt() -> NetError {
     let settings = Settings {
         chain: ChainId(Digest::new([1; 32])),
+        program: cybermesh_net::Program {
+            build: "test".into(),
+            supported: cybermesh_proto::protocol::Supported::by_this_program(),
+        },
         listen: Vec::new(),
         network_key: keys(0).network_seed().unwrap(),
         signer: Arc::new(keys(0)),

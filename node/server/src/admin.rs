@@ -125,6 +125,8 @@ async fn ready(State(Readiness { status, peers, join, .. }): State<Readiness>) -
         "state": word,
         "reason": reason,
         "epoch": status.epoch.get(),
+        "protocol": status.protocol,
+        "abstains": status.abstains.map(|height| height.get()),
         "view": status.view.get(),
         "applied": status.applied.get(),
         "certified": status.certified.get(),

@@ -23,6 +23,7 @@ pub mod config;
 pub mod console;
 pub mod health;
 pub mod home;
+mod program;
 mod reports;
 pub mod run;
 pub mod snapshot;

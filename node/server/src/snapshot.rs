@@ -97,8 +97,18 @@ struct Frames {
 impl Frames {
     fn open(path: &Path, file: File, copy: Option<File>) -> Result<Self, SetupError> {
         let mut frames = Self { path: path.to_owned(), file: BufReader::new(file), copy };
+        let start = frames.read_up_to(MAGIC.len())?;
+        if start.is_empty() {
+            let note = "no byte has arrived; in a pipe, the program before this one has probably failed";
+            return Err(frames.refused(Code::SnapshotDamaged, "is empty", note));
+        }
+        if start.starts_with(b"age-encryption.org") || start.starts_with(b"-----BEGIN AGE") {
+            let note =
+                "decrypt it in a pipe: `age --decrypt --identity KEY FILE | cybermesh snapshot verify -`";
+            return Err(frames.refused(Code::SnapshotFormat, "is encrypted with age", note));
+        }
         // A file that ends within the first line fails at the next read, as a cut file.
-        if !MAGIC.starts_with(&frames.read_up_to(MAGIC.len())?) {
+        if !MAGIC.starts_with(&start) {
             let note = "the first line is not `cybermesh snapshot 2`";
             return Err(frames.refused(Code::SnapshotFormat, "is not a snapshot of this version", note));
         }

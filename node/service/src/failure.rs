@@ -24,6 +24,8 @@ pub enum Exit {
     NotFound = 5,
     /// A proof, a signature or a format is invalid.
     VerificationFailed = 6,
+    /// The data needs a newer program, so it is neither verified nor refuted.
+    TooNew = 7,
     /// The reader has closed the output pipe.
     ClosedPipe = EXIT_CLOSED_PIPE,
 }
@@ -37,7 +39,10 @@ impl Exit {
                 Self::Unhealthy
             }
             Code::NodeAuditLog | Code::NodeIssuerKeys | Code::PersonStore | Code::KeyToken => Self::Unhealthy,
-            Code::PayloadUnreadable => Self::VerificationFailed,
+            Code::ProtocolTooNew | Code::StoreTooNew => Self::TooNew,
+            Code::PayloadUnreadable | Code::BuildDiffers | Code::BuildRollbackNeeded => {
+                Self::VerificationFailed
+            }
             Code::SnapshotDamaged | Code::SnapshotFormat | Code::SnapshotOtherChain => {
                 Self::VerificationFailed
             }
@@ -86,8 +91,13 @@ impl Failure {
         lines.join("\n")
     }
 
-    /// Creates an error for a failed verification.
+    /// Creates an error for a verification that has failed, or that needs a newer program.
     pub fn refused(what: impl Into<String>, refusal: Refusal) -> Self {
+        if refusal.code == Code::ProtocolTooNew {
+            let what = what.into();
+            let what = format!("too new for this program: {}", what.trim_start_matches("refused: "));
+            return Self { exit: Exit::TooNew, what, because: Some(refusal), remedy: None };
+        }
         Self { exit: Exit::VerificationFailed, what: what.into(), because: Some(refusal), remedy: None }
     }
 

@@ -9,6 +9,7 @@ use cybermesh_client::{Client, ClientError, Cluster, Endpoint};
 use cybermesh_executor::rows::{Space, ValidatorQuarantine, decode, keys};
 use cybermesh_proto::consensus::{Decision, ItemKind};
 use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Code, Height, ValidatorIndex};
 use cybermesh_service::process::block_on;
@@ -109,9 +110,22 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     };
     let mut answer = Answer::new(headline).field("chain", cluster.chain.0.to_string());
     if let Some(newest) = newest {
-        answer = answer.field("proven", as_of(newest));
+        let version = newest.next_protocol_version;
+        answer = answer.field("proven", as_of(newest)).field_as("protocol", version.to_string(), version);
     }
-    let columns = ["node", "state", "certified", "applied", "epoch", "view", "waiting", "links", "note"];
+    let columns = [
+        "node",
+        "state",
+        "certified",
+        "applied",
+        "epoch",
+        "view",
+        "waiting",
+        "links",
+        "build",
+        "supports",
+        "note",
+    ];
     let answer = answer.table("nodes", &columns, reports.iter().map(line).chain(unlisted).collect());
     if !conflict && reports.iter().any(|report| report.answer.as_ref().is_err_and(ClientError::is_denial)) {
         return Ok(answer.with_exit(Exit::Access));
@@ -130,7 +144,7 @@ fn unlisted(reports: &[NodeReport]) -> Vec<Vec<String>> {
 }
 
 fn line_without_answer(node: String, state: &str, note: String) -> Vec<String> {
-    let nothing = std::iter::repeat_n("–".to_owned(), 6);
+    let nothing = std::iter::repeat_n("–".to_owned(), 8);
     [node, state.into()].into_iter().chain(nothing).chain([note]).collect()
 }
 
@@ -155,11 +169,22 @@ fn line(report: &NodeReport) -> Vec<String> {
                 links.len().saturating_sub(1)
             );
             let numbers = numbers.iter().map(ToString::to_string);
-            [node, state.into()].into_iter().chain(numbers).chain([links, status.reason.clone()]).collect()
+            let supported = Supported { min: status.protocol_min, max: status.protocol_max };
+            let note = match status.abstains {
+                height @ 1.. if status.reason.is_empty() => {
+                    format!("attests nothing from height {height} on, because it has attested another result")
+                }
+                _ => status.reason.clone(),
+            };
+            let texts = [links, status.build.clone(), supported.to_string(), note];
+            [node, state.into()].into_iter().chain(numbers).chain(texts).collect()
         }
         Err(error) => {
-            let state =
-                if matches!(error, ClientError::Unreachable { .. }) { "unreachable" } else { "REFUSED" };
+            let state = match error {
+                ClientError::Unreachable { .. } => "unreachable",
+                ClientError::TooNew { .. } => "too new",
+                _ => "REFUSED",
+            };
             line_without_answer(node, state, error.to_string())
         }
     }
@@ -184,7 +209,7 @@ pub(super) fn peers(nodes: &NodeArgs) -> Result<Answer, Failure> {
             Err(error) => rows.push(vec![node.name.clone(), "–".into(), error.to_string()]),
         }
     }
-    let columns = ["node", "peer", "role", "link", "round trip", "age", "note"];
+    let columns = ["node", "peer", "role", "link", "round trip", "age", "build", "note"];
     let answer = Answer::new("peer links, as reported by each node").table("links", &columns, rows);
     let is_denied = replies.iter().any(|reply| reply.as_ref().is_err_and(ClientError::is_denial));
     Ok(if is_denied { answer.with_exit(Exit::Access) } else { answer })
@@ -203,7 +228,8 @@ fn link(node: &str, peer: &pb::Peer) -> Vec<String> {
     };
     let name = peer.name.clone();
     let state = peer.role.clone();
-    vec![node.to_owned(), name, state, key_exchange, round_trip, since, peer.last_error.clone()]
+    let build = peer.link.as_ref().map_or_else(|| "–".into(), |link| link.build.clone());
+    vec![node.to_owned(), name, state, key_exchange, round_trip, since, build, peer.last_error.clone()]
 }
 
 #[derive(Subcommand)]

@@ -53,6 +53,13 @@ impl Decryption {
         let event = signed.event();
         let Some(encryption) = &event.encryption else { return Ok(answer) };
         let store = if encryption.person.is_empty() { None } else { self.persons.open()? };
+        if store.is_none() && !encryption.person.is_empty() && self.reader_key.is_some() {
+            let what = format!(
+                "the payload is about the person {}, so it also needs that secret",
+                encryption.person
+            );
+            return Err(Failure::usage(what, "name the gateway's store with --persons or CYBERMESH_PERSONS"));
+        }
         let mut person = None;
         if let Some(store) = store {
             person = store.by_pseudonym(&event.tenant, &encryption.person)?;
@@ -60,7 +67,13 @@ impl Decryption {
             answer = answer.field_as("person", name.unwrap_or("erased, or expired"), name);
         }
         let Some(file) = &self.reader_key else {
-            return Ok(answer.field_as("payload", "encrypted; pass --reader-key to read it", None::<&str>));
+            let options =
+                if encryption.person.is_empty() { "--reader-key" } else { "--reader-key and --persons" };
+            return Ok(answer.field_as(
+                "payload",
+                format!("encrypted; pass {options} to read it"),
+                None::<&str>,
+            ));
         };
         // Anyone can encrypt for a reader, and a failed redrive may contain an event with a forged signature.
         if proven.verified.kind != ItemKind::Event && proven.verified.outcome != Code::RedriveApplied {

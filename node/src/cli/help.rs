@@ -15,8 +15,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Policies and quotas", &["policy", "quota"]),
     ("Enforce rules", &["agent"]),
     ("Connect other systems", &["gateway", "forward", "bridge", "dlq"]),
-    ("Run a node", &["start", "health", "doctor", "config", "snapshot", "debug"]),
-    ("Run a cluster", &["init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
+    ("Run a node", &["start", "health", "doctor", "config", "snapshot", "rollback", "debug"]),
+    ("Run a cluster", &["card", "init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
     ("Keys, governance and access", &["keys", "reader", "gov", "auth", "authz", "person", "audit"]),
     ("Reference", &["man", "completions"]),
 ];

@@ -20,6 +20,9 @@ use super::nodes::{parse_genesis, read_endpoints};
 use super::output::Answer;
 use super::passphrase::{PassphraseFile, new_protection};
 
+/// The default name of a network.
+pub(super) const NETWORK: &str = "cybermesh";
+
 #[derive(Args)]
 pub(super) struct Init {
     /// Output folder, which must be empty or not exist.
@@ -34,24 +37,14 @@ pub(super) struct Init {
     /// First port. Each further node on the same machine starts 10 ports higher.
     #[arg(long, default_value_t = 7400)]
     port: u16,
-    /// Name of the network, which events carry.
-    #[arg(long, default_value = "cybermesh")]
-    network: String,
-    /// Signature scheme of the validators.
-    #[arg(long, value_enum, default_value_t = SchemeArg::Hybrid)]
-    scheme: SchemeArg,
+    #[command(flatten)]
+    chain: ChainArgs,
     /// Number of administrators.
     #[arg(long, default_value_t = 3)]
     administrators: u8,
-    /// Number of administrators that must sign a proposal.
-    #[arg(long, default_value_t = 2)]
-    threshold: u8,
     /// Create and register keys for a producer with this name (repeatable).
     #[arg(long, value_name = "NAME")]
     producer: Vec<String>,
-    /// Tenant of the created producers.
-    #[arg(long, default_value = "default", value_parser = super::rule_rows::parse_one_tenant)]
-    tenant: String,
     /// Create and register `operator.key`, which signs rules for any tenant, and verdicts on findings of
     /// --tenant.
     #[arg(long, conflicts_with = "join")]
@@ -60,16 +53,10 @@ pub(super) struct Init {
     /// (repeatable).
     #[arg(long, value_name = "NAME|FILE", conflicts_with = "join")]
     policy: Vec<String>,
-    /// Subject that no rule may ever deny, such as ip=192.0.2.1 (repeatable).
-    #[arg(long, value_name = "KIND=VALUE")]
-    protect: Vec<String>,
     /// Message bus for inbound events and outbound records, in addition to the API. The default is `kafka` with
     /// --broker, and otherwise `none`. The setting kafka.brokers adds Kafka later.
     #[arg(long, value_enum)]
     bus: Option<BusArg>,
-    /// Number of partitions of each outbound topic. The number cannot be changed later.
-    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=4096))]
-    partitions: u32,
     /// Address of a Kafka broker (repeatable). With this option, each new node runs a bridge to Kafka.
     #[arg(long, value_name = "HOST:PORT")]
     broker: Vec<String>,
@@ -97,6 +84,52 @@ pub(super) struct Init {
     /// prompts for the passphrase.
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     admin_passphrase_file: Option<PathBuf>,
+}
+
+/// The options that shape a genesis.
+#[derive(Args)]
+pub(super) struct ChainArgs {
+    /// Name of the network, which events carry.
+    #[arg(long, default_value = NETWORK)]
+    network: String,
+    /// Signature scheme of the validators.
+    #[arg(long, value_enum, default_value_t = SchemeArg::Hybrid)]
+    scheme: SchemeArg,
+    /// Number of administrators that must sign a proposal.
+    #[arg(long, default_value_t = 2)]
+    threshold: u8,
+    /// Tenant of the first producers.
+    #[arg(long, default_value = "default", value_parser = super::rule_rows::parse_one_tenant)]
+    pub(super) tenant: String,
+    /// Subject that no rule may ever deny, such as ip=192.0.2.1 (repeatable).
+    #[arg(long, value_name = "KIND=VALUE")]
+    protect: Vec<String>,
+    /// Number of partitions of each outbound topic. The number cannot be changed later.
+    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=4096))]
+    partitions: u32,
+}
+
+impl ChainArgs {
+    /// Returns a plan without nodes and producers, for `count` new administrators.
+    pub(super) fn plan(&self, count: u8) -> Result<ClusterPlan, Failure> {
+        Ok(ClusterPlan {
+            network: self.network.clone(),
+            scheme: match self.scheme {
+                SchemeArg::Hybrid => Scheme::Hybrid,
+                SchemeArg::Ed25519 => Scheme::Ed25519,
+            },
+            administrators: Administrators { threshold: self.threshold, count },
+            protected: pairs(&self.protect, "--protect", "kind=value")?,
+            partitions: self.partitions,
+            first_client: FirstClient::Certificate,
+            ..ClusterPlan::local(0, 0)
+        })
+    }
+
+    /// Producers need corroboration until the administrators amend their keys.
+    pub(super) fn producer(&self, name: &str) -> ProducerPlan {
+        ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector(name, &self.tenant) }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -141,38 +174,23 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
         Some(host) => {
             let before = init.host.iter().take(usize::from(index)).filter(|address| *address == host).count();
             let on_machine = NodePlan::local(u16::try_from(before).unwrap_or(u16::MAX), init.port);
-            with_public_api(NodePlan {
-                name: format!("node-{}", u32::from(index) + 1),
-                ..at_host(host, on_machine)
-            })
+            let name = format!("node-{}", u32::from(index) + 1);
+            NodePlan { name, ..on_machine }.at_host(host).with_public_api()
         }
         None => NodePlan::local(index, init.port),
     };
-    // Producers need corroboration until the administrators amend their keys.
-    let producer = |name: &String| ProducerPlan {
-        reach: Reach::default(),
-        ..ProducerPlan::detector(name, &init.tenant)
-    };
     let plan = ClusterPlan {
-        network: init.network.clone(),
-        scheme: match init.scheme {
-            SchemeArg::Hybrid => Scheme::Hybrid,
-            SchemeArg::Ed25519 => Scheme::Ed25519,
-        },
         nodes: (0..init.nodes).map(node).collect(),
-        administrators: Administrators { threshold: init.threshold, count: init.administrators },
-        producers: init.producer.iter().map(producer).collect(),
-        operator_tenant: init.operator.then(|| init.tenant.clone()),
-        protected: pairs(&init.protect, "--protect", "kind=value")?,
-        partitions: init.partitions,
+        producers: init.producer.iter().map(|name| init.chain.producer(name)).collect(),
+        operator_tenant: init.operator.then(|| init.chain.tenant.clone()),
         administrators_protection: administrators_protection(init, &protection)?,
         protection,
         first_client: if init.host.is_empty() { FirstClient::Token } else { FirstClient::Certificate },
         settings: brokers(&init.broker)?,
-        ..ClusterPlan::local(0, init.port)
+        ..init.chain.plan(init.administrators)?
     };
     let has_keys = init.operator || !init.producer.is_empty();
-    let policies = add_policies(&init.policy, has_keys.then_some(&init.tenant))?;
+    let policies = add_policies(&init.policy, has_keys.then_some(&init.chain.tenant))?;
     let cluster = make_cluster(&init.dir, &plan)?;
     first_changes::write(&cluster, &plan.administrators_protection, policies)?;
     write_endpoints(&init.dir, &cluster, &init.broker)?;
@@ -303,7 +321,7 @@ fn join(init: &Init, genesis: &Path, protection: &KeyProtection) -> Result<Answe
         // The API stays on loopback until the node has a certificate, which only the owner of the CA key can
         // issue.
         node: match init.host.first() {
-            Some(host) => at_host(host, local),
+            Some(host) => local.at_host(host),
             None => local,
         },
         peers: pairs(&init.peer, "--peer", "name=host:port")?,
@@ -328,23 +346,7 @@ fn join(init: &Init, genesis: &Path, protection: &KeyProtection) -> Result<Answe
         .field("next", format!("the administrators add the validator: {propose} …")))
 }
 
-/// Makes a node reachable for its peers at `host`.
-fn at_host(host: &str, local: NodePlan) -> NodePlan {
-    let address = format!("{host}:{}", local.p2p.port());
-    NodePlan { address, p2p: on_all_interfaces(local.p2p), ..local }
-}
-
-/// Binds the gRPC and HTTP ports to all interfaces. The admin port stays on loopback, because metrics have no
-/// access control.
-fn with_public_api(node: NodePlan) -> NodePlan {
-    NodePlan { grpc: on_all_interfaces(node.grpc), http: on_all_interfaces(node.http), ..node }
-}
-
-fn on_all_interfaces(local: SocketAddr) -> SocketAddr {
-    SocketAddr::from(([0, 0, 0, 0], local.port()))
-}
-
-fn brokers(brokers: &[String]) -> Result<Vec<(String, String)>, Failure> {
+pub(super) fn brokers(brokers: &[String]) -> Result<Vec<(String, String)>, Failure> {
     if let Some(wrong) = brokers.iter().find(|broker| Host::parse(broker).is_none()) {
         return Err(Failure::usage(format!("invalid --broker {wrong}"), "write --broker host:port"));
     }

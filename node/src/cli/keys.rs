@@ -193,7 +193,7 @@ pub(super) struct Certificate {
     /// certificate.
     #[arg(long)]
     host: Vec<String>,
-    /// CA key that `cybermesh init` created. The CA certificate must be in the same folder.
+    /// CA key that `cybermesh init` or `card combine` created. The CA certificate must be in the same folder.
     #[arg(long, value_name = "FILE", default_value = "administrators/ca.key")]
     ca: PathBuf,
     /// Empty or new folder for the certificate, its key and the CA certificate. The default is NAME, or

@@ -31,7 +31,7 @@ const HEAD: &str = "# Commands\n\n\
     `cybermesh man --dir DIR` writes man pages, and `cybermesh completions` prints a completion script.\n\n\
     With `--output json`, a command prints one JSON object. With `--output csv` or `--output jsonl`, it prints \
     the rows of its first table, and the rest of its answer to standard error. The exit codes are 0 ok, 1 error, 2 usage, \
-    3 unhealthy, 4 access, 5 not found, 6 verification failed, and 141 output closed by its reader. \
+    3 unhealthy, 4 access, 5 not found, 6 verification failed, 7 too new for this program, and 141 output closed by its reader. \
     An environment variable in brackets supplies the value of an omitted option.\n\n\
     `make bless` generates this page from the program.\n\n";
 

@@ -9,6 +9,7 @@ mod agent_rows;
 mod audit;
 mod bench;
 mod bridge;
+mod card;
 mod cluster;
 mod compose;
 mod config;
@@ -43,6 +44,7 @@ mod proposals;
 mod reader;
 mod records;
 mod recover;
+mod rollback;
 mod rows;
 mod rule_rows;
 mod rules;
@@ -97,7 +99,10 @@ enum Command {
     Dev(run::Dev),
     /// Run a node.
     Start(run::Start),
-    /// Create the homes of a new cluster, or the home of a joining node.
+    /// Set up a cluster whose machines each keep their own keys.
+    #[command(subcommand)]
+    Card(Box<card::Command>),
+    /// Create the homes of a new cluster on this machine, or the home of a joining node.
     Init(Box<init::Init>),
     /// Create the cluster of compose.yaml in its volumes, unless it exists.
     ///
@@ -113,6 +118,11 @@ enum Command {
     /// The first call writes the genesis of a new chain. A call with --install then moves each home to that
     /// chain. docs/operating/recovery.md lists all steps.
     Recover(recover::Recover),
+    /// Undo the uncertified results of a stopped node, after it has run a bad build.
+    ///
+    /// Blocks, events and votes stay, and the node executes the same blocks again at its next start. The validator may
+    /// then attest other results for these blocks, so run the command only on a node whose results are wrong.
+    Rollback(rollback::Rollback),
     /// Check whether a local node is ready.
     Health(health::Health),
     /// Diagnose a local node, and suggest a remedy for each problem.
@@ -226,10 +236,12 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Verify(command) => verify::run(command),
         Command::Dev(arguments) => run::cluster(&arguments),
         Command::Start(arguments) => run::node(&arguments),
+        Command::Card(command) => card::run(&command),
         Command::Init(init) => init::run(&init),
         Command::InitVolumes(volumes) => compose::init(&volumes),
         Command::Introduction(volumes) => compose::introduce(&volumes),
         Command::Recover(arguments) => recover::run(&arguments),
+        Command::Rollback(arguments) => rollback::run(&arguments),
         Command::Health(arguments) => health::run(&arguments),
         Command::Doctor(arguments) => doctor::run(&arguments),
         Command::Audit(command) => audit::run(&command),

@@ -36,7 +36,8 @@ impl NodeHome {
             homes = homes_in(cluster.as_ref());
         }
         let remedy = if homes.is_empty() {
-            "pass a home with --home, or create one with `cybermesh init`".to_owned()
+            "pass a home with --home, or create one with `cybermesh init` or `cybermesh card install`"
+                .to_owned()
         } else {
             format!("pass one of these with --home: {}", homes.join(", "))
         };

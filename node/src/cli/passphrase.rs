@@ -57,6 +57,16 @@ impl PassphraseFile {
         }
     }
 
+    /// Works like [`Self::read`], and also returns the source of the passphrase.
+    pub(super) fn protection_of(&self, file: &Path) -> Result<KeyProtection, Failure> {
+        let text = self.read(file)?;
+        Ok(KeyProtection::Passphrase {
+            text,
+            file: self.passphrase_file.clone(),
+            command: self.passphrase_command.clone(),
+        })
+    }
+
     /// Works like [`Self::protection`], and returns only the passphrase.
     pub(super) fn new_text(&self) -> Result<String, Failure> {
         match self.protection()? {

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use cybermesh_client::unknown_reader;
 use cybermesh_keys::{ReaderKeys, read_reader_periods};
 use cybermesh_proto::message::pb::control::v1::SetReader;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -21,6 +22,9 @@ use super::gov::Signing;
 use super::nodes::{NodeArgs, as_of};
 use super::output::{Answer, plural};
 use super::passphrase::PassphraseFile;
+
+/// A gateway can use a key for 8 days after its period: 7 for the arrival of a record, and one for its own time.
+const KEY_USE_MS: u64 = 8 * 86_400_000;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -126,7 +130,17 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
             let count = keys.destroy(*before);
             let answer = Answer::new(format!("destroyed {}", plural(count, "key")));
             let advice = "older copies still have these keys; replace every copy with this file";
-            Ok(if count == 0 { answer } else { answer.field("backup", advice) })
+            if count == 0 {
+                return Ok(answer);
+            }
+            let answer = answer.field("backup", advice);
+            let warning =
+                "an old record can still select a key that ended in the last 8 days; run `reader set` now";
+            Ok(if now_ms().saturating_sub(*before) < KEY_USE_MS {
+                answer.field("warning", warning)
+            } else {
+                answer
+            })
         }),
     }
 }
@@ -136,7 +150,8 @@ async fn set(Change { name, tenant, signing }: &Change, periods: Vec<Period>) ->
     let before = cluster.query(async |mut client| client.reader(tenant, name).await).await?;
     let (revision, registered) = before.map(|reader| (reader.revision, reader.periods)).unwrap_or_default();
     if registered.is_empty() && periods.is_empty() {
-        return Err(Failure::not_found(format!("{tenant} has no reader {name}")));
+        let (_, readers) = cluster.query(async |mut client| client.readers(tenant).await).await?;
+        return Err(Failure::not_found(unknown_reader(name, &readers)));
     }
     if registered == periods {
         return Ok(Answer::new("nothing to change"));
@@ -166,11 +181,16 @@ fn list(tenant: &str, nodes: &NodeArgs) -> Result<Answer, Failure> {
 pub(super) fn proven(nodes: &NodeArgs, tenant: &str, name: &str) -> Result<Reader, Failure> {
     let cluster = nodes.find()?;
     let reader = block_on(cluster.query(async |mut client| client.reader(tenant, name).await))?;
-    reader.filter(|reader| reader.period_at(now_ms()).is_some()).ok_or_else(|| {
-        let note = format!("{tenant} has no reader {name} with a key for the present time");
-        let refusal = Refusal::new(Code::ReaderNoKey, note);
-        Failure { exit: Exit::of(refusal.code), ..Failure::refused("the event was not signed", refusal) }
-    })
+    let note = match reader.filter(|reader| !reader.periods.is_empty()) {
+        Some(reader) if reader.period_at(now_ms()).is_some() => return Ok(reader),
+        Some(_) => format!("the reader {name} of {tenant} has no key for the present time"),
+        None => {
+            let listed = block_on(cluster.query(async |mut client| client.readers(tenant).await));
+            unknown_reader(name, &listed.map(|(_, readers)| readers).unwrap_or_default())
+        }
+    };
+    let refusal = Refusal::new(Code::ReaderNoKey, note);
+    Err(Failure { exit: Exit::of(refusal.code), ..Failure::refused("the event was not signed", refusal) })
 }
 
 /// Runs `keys create --role reader`.

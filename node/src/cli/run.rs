@@ -35,6 +35,9 @@ pub(super) struct Start {
     /// Override a setting from the environment or config.toml, such as `--set log.level=debug` (repeatable).
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
+    /// Start a new program without checking that it computes the stored results. The next start needs no such option.
+    #[arg(long)]
+    skip_replay_check: bool,
     /// Exit when standard input closes, so that the node does not outlive its parent process.
     #[arg(long, hide = true)]
     with_parent: bool,
@@ -89,7 +92,8 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
     let ended = runtime.block_on(async {
         // The handler must exist before the ports open, or an early SIGTERM would kill the process.
         let shutdown = shutdown_signal(with_parent);
-        let running = start(arguments.home.folder()?, &flags, arguments.embedded_broker).await?;
+        let Start { home, embedded_broker, skip_replay_check, .. } = arguments;
+        let running = start(home.folder()?, &flags, *embedded_broker, *skip_replay_check).await?;
         Ok::<_, Failure>(running.run_until(shutdown).await)
     });
     // The thread that reads standard input cannot be interrupted, so the runtime must not wait for it.

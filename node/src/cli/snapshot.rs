@@ -144,7 +144,7 @@ impl Download<'_> {
             Ok(Err(status)) => return Err(ClientError::from_status(&self.node, &status).into()),
             Err(_) => return Err(self.broken("the stream has stalled")),
         };
-        let invalid = |refusal| ClientError::InvalidReply { node: self.node.clone(), refusal };
+        let invalid = |refusal| ClientError::invalid_reply(&self.node, refusal);
         let checked = decode_canonical(&bytes).and_then(check).map_err(invalid)?;
         self.file.append(&bytes).map_err(|error| Failure::file(self.path, &error))?;
         Ok(checked)

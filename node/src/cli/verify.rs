@@ -26,13 +26,14 @@ pub(super) enum Command {
     /// Verify a receipt (.cmr).
     ///
     /// The exit code is 0 only for a verified receipt. A receipt that is certified by the keys of a past
-    /// epoch gives exit code 6, unless --accept-retired-keys is set.
+    /// epoch gives exit code 6, unless --accept-retired-keys is set. A receipt of a newer protocol version gives
+    /// exit code 7: upgrade this program.
     Receipt(Receipt),
     /// Verify that saved `control.*` records are authentic, complete and in order.
     ///
     /// Pass the folder of `cybermesh records save`. Alternatively, save each topic with
     /// `kcat -C -e -q -b BROKER -t TOPIC -f '%t %p %o %S\n%s\n'`, the commits topic last. The command lists
-    /// each problem with its code, and then exits with code 6.
+    /// each problem with its code, and then exits with code 6. Records of a newer protocol version give exit code 7.
     Records(Records),
     /// Write verify.html, which verifies receipts in a browser without a network, and print its SHA-256.
     Page {

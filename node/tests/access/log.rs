@@ -119,6 +119,40 @@ async fn request_of_a_foreign_page_is_refused_and_not_logged_as_local() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn log_has_no_name_for_which_a_client_has_asked() {
+    let (mut node, folder) = (Node::new(), tempfile::tempdir().unwrap());
+    let producer = node.register_key("producer", vec![grant("producer", "acme")]);
+    let (local, _stop) = serve_with_log(&node, settings(), folder.path()).await;
+    let pseudonym = format!("p-{}", "0".repeat(24));
+    let requests = [
+        (
+            "/v1/events?kind=user&value=zelda&label=user%3Dzelda&resource=urn:zelda",
+            "subject user ?, resource ?, label user=?",
+        ),
+        ("/v1/top/types?kind=host&value=zelda", "by type subject host ?"),
+        ("/v1/rules/history?kind=user&value=zelda", "subject user ?"),
+        ("/v1/rules?kind=user&value=zelda", "user ?"),
+        ("/v1/rules?kind=cidr&value=10.0.0.0/8", "cidr 10.0.0.0/8"),
+        ("/v1/state/user/zelda?tenant=acme", "Subjects acme user ?"),
+        ("/v1/events/stream?from=tail&entity=user:zelda", "control.events.v1 user:?"),
+        (&format!("/v1/events?kind=user&value={pseudonym}"), &format!("subject user {pseudonym}")),
+    ];
+    for (path, _) in requests {
+        assert_eq!(local.get(path).await.answer().await, OK, "{path}");
+    }
+    assert_ne!(local.with_token(&producer).get("/v1/state/user/zelda").await.answer().await, OK);
+    assert_ne!(local.get("/v1/state/user/zelda?height=x").await.answer().await, OK);
+    let lines = expect_line(&local, json!({ "object": "/v1/state/{kind}/{*value}" })).await;
+    for (path, object) in requests {
+        assert!(
+            lines.iter().any(|line| line["object"].as_str().unwrap().ends_with(object)),
+            "{path}: {lines:#?}"
+        );
+    }
+    assert!(!json!(lines).to_string().contains("zelda"), "{lines:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn log_names_the_start_of_a_stream_and_of_a_list_of_rules() {
     let (mut node, folder) = (Node::new(), tempfile::tempdir().unwrap());
     node.decide(vec![node.event(1)]);

@@ -43,7 +43,10 @@ async fn heartbeats_and_links_need_the_permission_node() {
     assert_eq!(bytes(&full["validators"][1]["heartbeat"]), encode_canonical(&heartbeat));
     assert_eq!(full["validators"][2].get("heartbeat"), Some(&Value::Null));
     assert_eq!(full["validators"][0]["link"]["state"], "self");
-    assert_eq!(full["validators"][1]["link"], json!({ "state": "missing", "rtt_ms": null, "error": null }));
+    assert_eq!(
+        full["validators"][1]["link"],
+        json!({ "state": "missing", "rtt_ms": null, "error": null, "build": null, "supports": null })
+    );
     let row = local.get("/v1/state/epoch/0?proof=true").await.json().await;
     assert_eq!(full["proof"], row["proof"]);
 

@@ -86,6 +86,11 @@ fn payloads_decrypt_across_periods_until_their_keys_are_destroyed() {
         dev.until(&["reader", "list", "--tenant", "acme"], |list| list["readers"][0]["periods_left"] == count)
     };
     left("1");
+    let misspelt = encrypt(1, 0, ("payload_text", &text)).replace("for soc", "for sco");
+    for line in [misspelt, format!("reader remove sco {ADMINISTRATORS}")] {
+        let (_, answer) = dev.attempt(&line);
+        assert!(answer.to_string().contains("the tenant's readers are soc"), "{line}: {answer}");
+    }
     for (seq, age_ms, payload) in
         [(1, DAY_MS / 12, ("payload_text", text.as_str())), (2, 0, ("payload_hex", "ff00"))]
     {
@@ -117,7 +122,8 @@ fn payloads_decrypt_across_periods_until_their_keys_are_destroyed() {
     std::fs::copy(dev.path("soc.key"), dev.path("backup.key")).unwrap();
     let old_version = std::fs::File::open(dev.path("soc.key")).unwrap();
     dev.refuses("reader destroy soc.key --before 2999-01-01T00:00:00Z", 2, "");
-    assert_eq!(dev.succeeds("reader destroy soc.key --before 1s")["result"], "destroyed 1 key");
+    let destroyed = dev.succeeds("reader destroy soc.key --before 1s");
+    assert!(destroyed["result"] == "destroyed 1 key" && destroyed["warning"].is_string(), "{destroyed}");
     assert!(std::io::read_to_string(old_version).unwrap().bytes().all(|byte| byte == 0));
     dev.refuses("event why 1.bin --reader-key soc.key", 6, "payload.unreadable");
     dev.succeeds("event why 2.bin --reader-key soc.key");
@@ -143,4 +149,39 @@ fn changed_key_file_keeps_its_passphrase_and_is_never_overwritten() {
     assert!(!succeeds("keys show soc.key", "wrong"));
     assert!(succeeds("keys show soc.key", "right"));
     assert_eq!(cybermesh_keys::read_reader_periods(&folder.path().join("soc.key.pub")).unwrap().len(), 24);
+}
+
+#[test]
+fn key_file_of_the_wrong_kind_is_named_before_any_passphrase() {
+    let folder = tempfile::TempDir::new().unwrap();
+    let said = |line: &str| {
+        String::from_utf8(run(folder.path(), &Vec::from_iter(line.split(' ')), &[]).stderr).unwrap()
+    };
+    said("keys create soc.key --role reader --open-keys --periods 1");
+    said("keys create edge.key --open-keys");
+    std::fs::write(
+        folder.path().join("event.json"),
+        r#"{"type": "A.B.v1", "network": "n", "tenant": "t", "seq": 1,
+        "entity_kind": "ip", "entity_value": "203.0.113.7"}"#,
+    )
+    .unwrap();
+    std::fs::copy(folder.path().join("soc.key.pub"), folder.path().join("any.bin")).unwrap();
+    for (line, words) in [
+        (
+            "event sign event.json --out 1.bin --key soc.key",
+            "has the private keys of a reader, but private keys that sign",
+        ),
+        (
+            "event sign event.json --out 1.bin --key edge.key.pub",
+            "has the public keys (.pub) of a signer, but",
+        ),
+        ("event verify any.bin --key soc.key.pub", "has the public keys (.pub) of a reader, but"),
+        ("reader extend edge.key", "has private keys that sign, but the private keys of a reader"),
+        (
+            "reader set soc soc.key --tenant acme --key edge.key",
+            "but the public keys (.pub) of a reader are needed",
+        ),
+    ] {
+        assert!(said(line).contains(words), "{line}: {}", said(line));
+    }
 }

@@ -71,7 +71,7 @@ fn event_of(dev: &Dev, address: &str) -> String {
     let find = |list: &Value| {
         let event =
             list["events"].as_array()?.iter().find(|event| event["subject"] == format!("ip {address}"))?;
-        assert_eq!(event["outcome"], "event.applied", "{event}");
+        assert!(event["outcome"].as_str()?.starts_with("event.applied"), "{event}");
         Some(event["event"].as_str()?.to_owned())
     };
     find(&dev.until(&["event", "list"], |list| find(list).is_some())).unwrap()
@@ -122,6 +122,7 @@ fn no_file_has_a_record_and_an_erased_person_cannot_be_restored() {
     // A snapshot has subjects but no events, so the search below could find only a name in it.
     assert!(fs::read(dev.path("state.snapshot")).unwrap().windows(11).any(|text| text == b"203.0.113.5"));
 
+    misspelt_settings_are_reported(&dev);
     let mut control = Gateway::run(&dev, "gateway --config clear.toml");
     control.logged(json!({ "event": "gateway_following" }));
     event_of(&dev, "203.0.113.9");
@@ -133,6 +134,31 @@ fn no_file_has_a_record_and_an_erased_person_cannot_be_restored() {
     for text in [MARKER, NAME] {
         assert_eq!([files_with(&dev.path(""), text), topics_with(&dev, text)].concat(), [""; 0], "{text}");
     }
+}
+
+fn misspelt_settings_are_reported(dev: &Dev) {
+    let source = |number: u32, reader: &str, path: &str| {
+        format!(
+            "[[source]]\nfile = '../{number}.log'\nnumber = {number}\nbegin = 'oldest'\nencrypt_for = '{reader}'
+            person = '${{record.{path}}}'\n{MAPPING}\ntitle = '${{record.user}}'\n"
+        )
+    };
+    let sources = [source(6, "sco", "user"), source(7, "soc", "usr"), source(8, "soc", "?usr")].concat();
+    fs::write(dev.path("misspelt.toml"), format!("network = 'cybermesh'\ntenant = 'acme'\n{sources}"))
+        .unwrap();
+    for (log, user) in [("6.log", "bob"), ("7.log", NAME), ("8.log", "bob")] {
+        append(dev, log, &json!({ "ip": "203.0.113.8", "user": user }).to_string());
+    }
+    let mut gateway = Gateway::run(dev, "gateway --config misspelt.toml");
+    for (event, source, words) in [
+        ("gateway_not_ready", "../6.log", "the tenant's readers are soc"),
+        ("gateway_person_unseen", "../8.log", "no record has had ${record.?usr}"),
+    ] {
+        let line = gateway.logged(json!({ "event": event, "source": source }));
+        assert!(line.to_string().contains(words), "{line}");
+    }
+    let refused = gateway.logged(json!({ "event": "gateway_dead_letters" }));
+    assert!(refused.to_string().contains("finds no ${record.usr}"), "{refused}");
 }
 
 fn write_settings(dev: &Dev) {
@@ -169,7 +195,7 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> Vec<Value> {
     gateway.logged(json!({ "event": "gateway_signing" }));
     let post = |body: &str| request(TcpStream::connect(&http).unwrap(), "POST /alerts", body);
     let sign = |field: &str| {
-        let event = json!({ "type": "Scan.Detect.v1", "entity_kind": "ip", "entity_value": "203.0.113.4", field: MARKER });
+        let event = json!({ "type": "Scan.Detect.v1", "entity_kind": "ip", "entity_value": "203.0.113.4", field: MARKER, "created_at_ms": now_ms() - 10 * 86_400_000 });
         request(UnixStream::connect(dev.path("sign.sock")).unwrap(), "POST /v1/sign", &event.to_string())
     };
     let waiting = || {
@@ -185,7 +211,7 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> Vec<Value> {
     dev.until(&["status"], |_| waiting() == 4);
     dev.expect("event list", "result", "0 events");
 
-    dev.line("keys create soc.key --role reader --open-keys --periods 2");
+    dev.line("keys create soc.key --role reader --open-keys --periods 4 --days 5 --from 12d");
     dev.expect(&format!("reader set soc soc.key.pub --tenant acme {KEYS}"), "outcome", "governance.applied");
     gateway.logged(json!({ "event": "gateway_ready", "source": "/alerts" }));
     gateway.logged(json!({ "event": "gateway_ready", "source": "alerts" }));
@@ -195,6 +221,8 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> Vec<Value> {
     let body = signed.windows(4).position(|window| window == b"\r\n\r\n").unwrap() + 4;
     fs::write(dev.path("signed.bin"), &signed[body..]).unwrap();
     dev.expect("event send signed.bin", "outcome", "event.applied");
+    // The socket's client has dated its event into the first period, whose key is now destroyed.
+    dev.expect("reader destroy soc.key --before 1d", "result", "destroyed 2 keys");
     for (host, payload) in (1..).zip([record(1), record(2), record(3), MARKER.to_owned()]) {
         assert_eq!(decrypt(dev, &event_of(dev, &format!("203.0.113.{host}")))["payload"], payload);
     }
@@ -236,6 +264,12 @@ fn person_survives_a_crash_and_is_erased(dev: &Dev) -> Vec<Value> {
     let [event, other] = ["203.0.113.5", "203.0.113.6"].map(|address| event_of(dev, address));
     let opened = decrypt(dev, &event);
     assert_eq!((&opened["person"], &opened["payload"]), (&json!(NAME), &json!(erased)), "{opened}");
+    let without_store = dev.line(&format!("event why {event} --reader-key soc.key"));
+    assert!(without_store["do"].as_str().unwrap().contains("--persons"), "{without_store}");
+    // These questions lack `person:`, and the search of all files covers the nodes' audit logs.
+    for question in ["event list --label user=", "event list --subject ", "rule explain ", "rule history "] {
+        dev.line(&format!("{question}{NAME} --tenant acme"));
+    }
     assert_eq!(files_with(&dev.path("producers/persons"), NAME), secret, "the restart keeps the secret");
     dev.line(&format!("receipt save {event} --out before.cmr"));
 

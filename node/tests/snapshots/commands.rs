@@ -122,6 +122,9 @@ async fn bad_files_are_refused_and_change_nothing() {
         Ok(())
     };
     read(&good).unwrap();
+    for (bytes, fault) in [(&b""[..], "is empty"), (b"age-encryption.org/v1\n", "is encrypted with age")] {
+        assert!(read(bytes).unwrap_err().what.ends_with(fault), "{fault}");
+    }
     for position in (21..good.len()).step_by(good.len() / 200) {
         for bytes in [&good[..position], &flipped(position)] {
             assert_eq!(

@@ -106,6 +106,7 @@ pub(crate) fn epochs(follower: &mut Follower, reply: Fields<'_>) -> Result<Value
         let before = &light_client.committee_of(Epoch::new(number.saturating_sub(1)))?.set;
         epochs.push(object!({
             "epoch": number,
+            "protocol": committee.protocol,
             "from_height": committee.root.height.next().get(),
             "quorum": set.q(),
             "validators": names(set, &|_| true),

@@ -13,6 +13,9 @@ use crate::seed::SigningKey;
 use crate::token::{IfMissing, Token};
 use crate::{KeyError, Seed, SignError, Signer};
 
+/// The prefix of a statement that proves the possession of keys.
+pub(crate) const POSSESSION: &[u8] = b"cybermesh/possession/v1\0";
+
 /// The role of a key set's owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -185,6 +188,13 @@ impl KeySet {
         }
         let key = self.signing.iter().find(|key| key.algorithm() == algorithm);
         Ok(key.ok_or(SignError::Missing(algorithm.name()))?.sign(message)?)
+    }
+
+    /// Signs a statement with every key, in the order of [`Self::public_keys`]. No message of the protocol has the same prefix.
+    pub fn prove_possession(&self, statement: &[u8]) -> Result<Vec<Vec<u8>>, KeyError> {
+        let message = [POSSESSION, statement].concat();
+        let in_token = self.token.iter().map(|token| token.sign(&message));
+        in_token.chain(self.keys.iter().map(|(_, seed)| seed.expand()?.sign(&message))).collect()
     }
 
     /// Derives the nonce of an event from the secret seeds. The event gets the same nonce in every bundle.

@@ -16,6 +16,7 @@
 
 mod block;
 mod fast;
+mod file_kind;
 mod hashing;
 mod key_file;
 mod key_set;
@@ -29,6 +30,7 @@ mod token_uri;
 
 pub use block::{decrypt_block, encrypt_block};
 pub use fast::Fast;
+pub use file_kind::FileKind;
 pub use hashing::install_fast_hasher;
 pub use key_file::{key_text, open_key_file, open_key_text, write_key_file};
 pub use key_set::{KeyRole, KeySet, Use};

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use cybermesh_proto::consensus::Validator;
-use cybermesh_proto::keys::{Algorithm, KeyList};
+use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck as _};
 use serde::{Deserialize, Serialize};
 
-use crate::key_set::validator_of;
-use crate::{KeyError, KeyRole, KeySet, Signer as _, Use};
+use crate::key_set::{POSSESSION, validator_of};
+use crate::{Fast, FileKind, KeyError, KeyRole, KeySet, Signer as _, Use};
 
 /// Four keys in hex need less than 16 KiB.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -69,6 +69,21 @@ impl PublicKeys {
         validator_of(name, &self.decoded()?)
     }
 
+    /// Returns whether every key has signed the statement, as [`KeySet::prove_possession`] does.
+    #[must_use]
+    pub fn are_possessed(&self, statement: &[u8], signatures: &[Vec<u8>]) -> bool {
+        let Ok(keys) = self.decoded() else { return false };
+        let message = [POSSESSION, statement].concat();
+        keys.len() == signatures.len()
+            && keys.iter().zip(signatures).all(|((_, algorithm, key), signature)| {
+                match (algorithm.ml_dsa(), key.as_slice().try_into(), signature.as_slice().try_into()) {
+                    (Some(level), ..) => Fast.ml_dsa(level, key, &message, signature),
+                    (None, Ok(key), Ok(signature)) => Fast.ed25519_strict(key, &message, signature),
+                    (None, ..) => false,
+                }
+            })
+    }
+
     fn decoded(&self) -> Result<Vec<(Use, Algorithm, Vec<u8>)>, KeyError> {
         let key = |key: &PublicKey| {
             let algorithm = Algorithm::ALL.into_iter().find(|algorithm| algorithm.name() == key.algorithm);
@@ -92,11 +107,12 @@ pub fn read_public_file(path: &Path) -> Result<PublicKeys, KeyError> {
 
 /// Parses a public key file. [`PublicKeys::key_list`] checks that the keys match the kid.
 pub fn public_from_json(bytes: &[u8]) -> Result<PublicKeys, KeyError> {
+    FileKind::SigningPublic.check(bytes)?;
     let keys: PublicKeys = serde_json::from_slice(bytes)
         .map_err(|error| KeyError::format(format!("invalid public key file: {error}")))?;
     if keys.version == 1 {
         Ok(keys)
     } else {
-        Err(KeyError::format(format!("unsupported unsupported version {}", keys.version)))
+        Err(KeyError::format(format!("unsupported version {}", keys.version)))
     }
 }

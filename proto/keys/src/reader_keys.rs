@@ -26,9 +26,9 @@ use hpke::{Deserializable as _, Kem as _, Serializable as _};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::KeyError;
 use crate::block::{decrypt_block, decryption_failed, encrypt_block};
 use crate::payload::{PersonSecret, PrivateKey, decrypt_payload, gcm_decrypt, gcm_encrypt, random};
+use crate::{FileKind, KeyError};
 
 const HEAD: &str = "CyberMesh reader keys\nversion: 1\n";
 /// The PKCS#8 encoding of an Ed25519 key, up to its seed (RFC 8410).
@@ -200,6 +200,8 @@ fn read(path: &Path, is_private: bool) -> Result<Zeroizing<String>, KeyError> {
     let mode = file.metadata().map_err(io)?.permissions().mode() & 0o777;
     let mut text = Zeroizing::new(String::new());
     file.take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(io)?;
+    let wanted = if is_private { FileKind::Reader } else { FileKind::ReaderPublic };
+    wanted.check(text.as_bytes())?;
     if is_private && !text.starts_with(HEAD) {
         return Err(foreign());
     }

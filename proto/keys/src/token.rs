@@ -39,6 +39,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const QUEUE_MAX: usize = 256;
 /// The file of a PIN is read up to 4 KiB, like that of a passphrase.
 const PIN_BYTES_MAX: u64 = 4096;
+/// A message lists at most 8 labels, which fit a line.
+const LABELS_MAX: usize = 8;
 /// The message of a test signature, which no verifier accepts as a statement or a bundle.
 const PROBE: &[u8] = b"cybermesh token test";
 const WRONG_PIN: &str = "the token has refused the PIN; correct the PIN, and start again";
@@ -212,8 +214,9 @@ impl Worker {
         }
         let slots = module.get_slots_with_initialized_token().map_err(describe)?;
         let tokens = slots.into_iter().filter_map(|slot| Some((slot, module.get_token_info(slot).ok()?)));
-        let tokens: Vec<_> = tokens.filter(|(_, token)| self.uri.matches(token)).collect();
-        let (slot, token) = only(tokens, "token")?.ok_or("the token is absent")?;
+        let (tokens, others): (Vec<_>, Vec<_>) = tokens.partition(|(_, token)| self.uri.matches(token));
+        let labels = others.iter().map(|(_, token)| token.label().to_owned());
+        let (slot, token) = only(tokens, "token")?.ok_or_else(|| missing("the token is absent", labels))?;
         if token.user_pin_final_try() {
             return Err(
                 "one more wrong PIN would lock the token; log in once with the token's own tool".into()
@@ -240,7 +243,7 @@ impl Worker {
         private.extend(protected.iter().cloned().chain([Attribute::Private(true), Attribute::Sign(true)]));
         let key = match (self.find(session, ObjectClass::PRIVATE_KEY)?, &self.if_missing) {
             (Some(key), _) => key,
-            (None, IfMissing::Fail) => return Err("the token lacks the key".into()),
+            (None, IfMissing::Fail) => return Err(missing("the token lacks the key", key_labels(session))),
             (None, IfMissing::Generate) => {
                 let mut public = self.uri.template(ObjectClass::PUBLIC_KEY);
                 public.extend([Attribute::EcParams(CURVE.into()), Attribute::Verify(true)]);
@@ -269,6 +272,23 @@ impl Worker {
     fn find(&self, session: &Session, class: ObjectClass) -> Result<Option<ObjectHandle>, String> {
         only(session.find_objects(&self.uri.template(class)).map_err(describe)?, "key")
     }
+}
+
+/// Returns the labels of a token's private keys, as far as the token tells them.
+fn key_labels(session: &Session) -> impl Iterator<Item = String> {
+    let keys = session.find_objects(&[Attribute::Class(ObjectClass::PRIVATE_KEY)]).unwrap_or_default();
+    keys.into_iter().filter_map(move |key| {
+        match &session.get_attributes(key, &[AttributeType::Label]).ok()?[..] {
+            [Attribute::Label(label)] => Some(String::from_utf8_lossy(label).into_owned()),
+            _ => None,
+        }
+    })
+}
+
+/// Adds the labels that a misspelt URI may have meant.
+fn missing(what: &str, labels: impl Iterator<Item = String>) -> String {
+    let labels = Vec::from_iter(labels.take(LABELS_MAX));
+    if labels.is_empty() { what.to_owned() } else { format!("{what}; there are {labels:?}") }
 }
 
 fn only<T>(mut found: Vec<T>, kind: &str) -> Result<Option<T>, String> {

@@ -78,6 +78,8 @@ impl DecisionCertificate {
         ensure(same, Code::CertificateDecision, || "the certificate belongs to a different decision".into())?;
         let set = decision.validator_set_hash == committee.set_hash();
         ensure(set, Code::DecisionValidatorSet, || "the decision names another validator set".into())?;
+        let protocol = decision.protocol_version == committee.protocol;
+        ensure(protocol, Code::DecisionProtocol, || "the decision names another protocol version".into())?;
         self.check(committee, signatures)
     }
 }

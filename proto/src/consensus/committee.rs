@@ -3,6 +3,7 @@
 use super::{Decision, ValidatorSet, quorum};
 use crate::keys::Scheme;
 use crate::planted::{Fault, planted};
+use crate::protocol::check_not_too_new;
 use crate::{BlockId, ChainId, Code, Digest, Epoch, Height, Refusal};
 
 /// The block that an epoch starts from. The root counts as certified in view 0.
@@ -27,6 +28,8 @@ pub struct Committee {
     pub set: ValidatorSet,
     /// The block that the epoch starts from.
     pub root: EpochRoot,
+    /// The protocol version of the epoch.
+    pub protocol: u32,
     /// The hash of the set, computed once: every check of a decision certificate compares it.
     set_hash: Digest,
 }
@@ -34,9 +37,16 @@ pub struct Committee {
 impl Committee {
     /// The committee of an epoch.
     #[must_use]
-    pub fn new(chain: ChainId, epoch: Epoch, scheme: Scheme, set: ValidatorSet, root: EpochRoot) -> Self {
+    pub fn new(
+        chain: ChainId,
+        epoch: Epoch,
+        scheme: Scheme,
+        set: ValidatorSet,
+        root: EpochRoot,
+        protocol: u32,
+    ) -> Self {
         let set_hash = set.hash();
-        Self { chain, epoch, scheme, set, root, set_hash }
+        Self { chain, epoch, scheme, set, root, protocol, set_hash }
     }
 
     /// Returns the hash of the validator set.
@@ -55,10 +65,10 @@ impl Committee {
     #[must_use]
     pub fn after(&self, last: &Decision, next: ValidatorSet) -> Self {
         let root = EpochRoot { height: last.height, block: last.block };
-        Self::new(self.chain, self.epoch.next(), self.scheme, next, root)
+        Self::new(self.chain, self.epoch.next(), self.scheme, next, root, last.next_protocol_version)
     }
 
-    /// Refuses a message of another chain or epoch, before any key is looked up.
+    /// Refuses a message of another chain or epoch, or of too new a version, before any key is looked up.
     pub(crate) fn check_chain_and_epoch(&self, chain: ChainId, epoch: Epoch) -> Result<(), Refusal> {
         if chain != self.chain {
             return Err(Refusal::new(
@@ -71,7 +81,7 @@ impl Committee {
 
     pub(crate) fn check_epoch(&self, epoch: Epoch) -> Result<(), Refusal> {
         if epoch == self.epoch {
-            return Ok(());
+            return check_not_too_new(self.protocol);
         }
         Err(Refusal::new(
             Code::EpochOther,

@@ -6,7 +6,7 @@ use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::limits::{DECISION_BYTES_MAX, PARTITIONS_MAX, TOPICS_MAX};
 use crate::refusal::ensure;
-use crate::wire::{List, Wire, encode_canonical};
+use crate::wire::{List, Wire, check_format, encode_canonical};
 use crate::{BlockId, ChainId, Code, Count, DecisionHash, Digest, Epoch, Height, Refusal, TimeUs, View};
 
 /// Size and root of a log or of a list.
@@ -35,7 +35,8 @@ pub struct Outbox {
 /// The result of one block.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Decision {
-    /// The format version, which is 1.
+    /// The format version, which is 2.
+    #[serde(deserialize_with = "crate::wire::read_format::<_, { Decision::VERSION }>")]
     pub version: u16,
     /// The chain.
     pub chain: ChainId,
@@ -67,11 +68,13 @@ pub struct Decision {
     pub next_validator_set_hash: Digest,
     /// The protocol version under which the block was executed.
     pub protocol_version: u32,
+    /// The protocol version after this decision. The epoch ends here if the two versions differ.
+    pub next_protocol_version: u32,
 }
 
 impl Decision {
     /// The format version that this code writes and reads.
-    pub const VERSION: u16 = 1;
+    pub const VERSION: u16 = 2;
 
     /// Returns the hash that validators attest and that the history contains.
     #[must_use]
@@ -83,6 +86,7 @@ impl Decision {
     #[must_use]
     pub fn ends_epoch(&self) -> bool {
         self.validator_set_hash != self.next_validator_set_hash
+            || self.protocol_version != self.next_protocol_version
     }
 }
 
@@ -91,8 +95,7 @@ impl Wire for Decision {
     const BYTES_MAX: usize = DECISION_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("unsupported decision version {}", self.version).into())
+        check_format(Self::NAME, self.version, Self::VERSION)
     }
 }
 

@@ -1,8 +1,10 @@
 //! Evidence that a validator signed two conflicting statements.
+//!
+//! Two attestations of one view are no evidence: an honest validator corrects its result after a bad build.
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttestationStatement, BatchHeader, Committee, ProposalStatement, Signed, Slotted};
+use super::{BatchHeader, Committee, ProposalStatement, Signed, Slotted};
 use super::{TimeoutStatement, VoteStatement};
 use crate::domain::Domain;
 use crate::hash::tagged;
@@ -30,8 +32,6 @@ pub enum Evidence {
     Votes(Pair<VoteStatement>),
     /// Two timeouts of one view.
     Timeouts(Pair<TimeoutStatement>),
-    /// Two results attested for one view.
-    Attestations(Pair<AttestationStatement>),
     /// Two batches with the same batch number.
     Batches(Pair<BatchHeader>),
 }
@@ -40,7 +40,6 @@ union!(Evidence {
     1 => Proposals(Pair<ProposalStatement>),
     2 => Votes(Pair<VoteStatement>),
     3 => Timeouts(Pair<TimeoutStatement>),
-    4 => Attestations(Pair<AttestationStatement>),
     5 => Batches(Pair<BatchHeader>),
 });
 
@@ -109,7 +108,6 @@ impl Evidence {
             Self::Proposals(pair) => (pair.first.author, pair.first.statement.epoch),
             Self::Votes(pair) => (pair.first.author, pair.first.statement.epoch),
             Self::Timeouts(pair) => (pair.first.author, pair.first.statement.epoch),
-            Self::Attestations(pair) => (pair.first.author, pair.first.statement.epoch),
             Self::Batches(pair) => (pair.first.author, pair.first.statement.epoch),
         }
     }
@@ -121,7 +119,6 @@ impl Evidence {
             Self::Proposals(pair) => pair.identity(1),
             Self::Votes(pair) => pair.identity(2),
             Self::Timeouts(pair) => pair.identity(3),
-            Self::Attestations(pair) => pair.identity(4),
             Self::Batches(pair) => pair.identity(5),
         }
     }
@@ -137,7 +134,6 @@ impl Wire for Evidence {
             Self::Proposals(pair) => pair.check_shape(),
             Self::Votes(pair) => pair.check_shape(),
             Self::Timeouts(pair) => pair.check_shape(),
-            Self::Attestations(pair) => pair.check_shape(),
             Self::Batches(pair) => pair.check_shape(),
         }
     }
@@ -149,7 +145,6 @@ impl Checked for Evidence {
             Self::Proposals(pair) => pair.check_form(committee),
             Self::Votes(pair) => pair.check_form(committee),
             Self::Timeouts(pair) => pair.check_form(committee),
-            Self::Attestations(pair) => pair.check_form(committee),
             Self::Batches(pair) => pair.check_form(committee),
         }
     }
@@ -159,7 +154,6 @@ impl Checked for Evidence {
             Self::Proposals(pair) => pair.check(committee, signatures),
             Self::Votes(pair) => pair.check(committee, signatures),
             Self::Timeouts(pair) => pair.check(committee, signatures),
-            Self::Attestations(pair) => pair.check(committee, signatures),
             Self::Batches(pair) => pair.check(committee, signatures),
         }
     }

@@ -13,7 +13,7 @@ use crate::limits::{
     PROTECTED_MAX, TOPICS_MAX, VALUE_BYTES_MAX,
 };
 use crate::merkle::empty_root;
-use crate::wire::{Fixed, List, Text, Wire, encode_canonical};
+use crate::wire::{Fixed, List, Text, Wire, check_format, encode_canonical};
 use crate::{BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View};
 
 /// The administrators, who may change the registry, the validators and the parameters.
@@ -53,6 +53,7 @@ pub struct Protected {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Genesis {
     /// The format version, which is 1.
+    #[serde(deserialize_with = "crate::wire::read_format::<_, { Genesis::VERSION }>")]
     pub version: u16,
     /// The name of the cluster, which a disaster recovery preserves.
     pub network: Text<NAME_BYTES_MAX>,
@@ -76,7 +77,7 @@ pub struct Genesis {
     pub principals: List<FirstPrincipal, GENESIS_PRINCIPALS_MAX>,
     /// Subjects no rule may deny, ascending.
     pub protected: List<Protected, PROTECTED_MAX>,
-    /// The protocol version under which blocks are executed.
+    /// The protocol version of epoch 0.
     pub protocol_version: u32,
     /// The certified decision of an old chain that this chain continues after a disaster recovery. The new chain
     /// begins at height 0, with rows from the state of this decision.
@@ -128,8 +129,6 @@ impl Wire for Genesis {
     const BYTES_MAX: usize = GENESIS_BYTES_MAX;
 
     fn check_shape(&self) -> Result<(), crate::Refusal> {
-        crate::refusal::ensure(self.version == Self::VERSION, crate::Code::WireVersion, || {
-            format!("unsupported genesis version {}", self.version).into()
-        })
+        check_format(Self::NAME, self.version, Self::VERSION)
     }
 }

@@ -31,6 +31,7 @@ impl Genesis {
     /// Checks every rule of a genesis.
     pub fn check(&self, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         self.check_shape()?;
+        crate::protocol::check_not_too_new(self.protocol_version)?;
         let named = !self.network.as_str().is_empty();
         ensure(named, Code::GenesisField, || "the network name is empty".into())?;
         let dated = self.time_us.get() <= TIME_US_MAX;

@@ -229,6 +229,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
             )
         }
         Some(Action::SetReader(reader)) => check_reader(reader),
+        Some(Action::Upgrade(upgrade)) => field(upgrade.version > 0, "version"),
         None => field(false, "action"),
     }
 }

@@ -5,17 +5,21 @@
 //! therefore accepts only the bytes that the encoder produces.
 //!
 //! Input above the message's size limit is refused with `wire.too_large` before parsing. Any non-canonical
-//! input is refused with `wire.malformed`.
+//! input is refused with `wire.malformed`, unless a format version in it is too new (`protocol.too_new`).
 
 use std::io;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize as _, Deserializer, Serialize};
 
+use crate::refusal::ensure;
 use crate::{Code, Refusal};
 
 /// The nesting limit. The deepest messages nest less than half as deep.
 const DEPTH_MAX: usize = 16;
+
+/// The note of a refusal, by which the decoder also recognizes the error of [`read_format`].
+const FORMAT_TOO_NEW: &str = "the format is too new for this program";
 
 /// A message with one canonical encoding.
 pub trait Wire: Serialize + DeserializeOwned {
@@ -61,14 +65,34 @@ pub fn decode_canonical<T: Wire>(bytes: &[u8]) -> Result<T, Refusal> {
 
 #[allow(clippy::disallowed_methods)] // All other code must decode CBOR through this function.
 fn decode_guarded<T: Wire>(bytes: &[u8]) -> Result<T, Refusal> {
-    let malformed = || {
-        Refusal::new(Code::WireMalformed, format!("the input is not the canonical encoding of `{}`", T::NAME))
-    };
-    let value: T =
-        ciborium::de::from_reader_with_recursion_limit(bytes, DEPTH_MAX).map_err(|_| malformed())?;
+    let value: T = ciborium::de::from_reader_with_recursion_limit(bytes, DEPTH_MAX)
+        .map_err(|error| undecodable(T::NAME, Some(error)))?;
     let mut expected = Expected(bytes);
     let is_equal = ciborium::into_writer(&value, &mut expected).is_ok() && expected.0.is_empty();
-    if is_equal { Ok(value) } else { Err(malformed()) }
+    if is_equal { Ok(value) } else { Err(undecodable(T::NAME, None)) }
+}
+
+fn undecodable(name: &str, error: Option<ciborium::de::Error<io::Error>>) -> Refusal {
+    match error {
+        Some(ciborium::de::Error::Semantic(_, note)) if note == FORMAT_TOO_NEW => {
+            Refusal::new(Code::ProtocolTooNew, FORMAT_TOO_NEW)
+        }
+        _ => {
+            Refusal::new(Code::WireMalformed, format!("the input is not the canonical encoding of `{name}`"))
+        }
+    }
+}
+
+/// Reads the format version that leads a structure. A newer format ends the decoding, because other fields may follow.
+pub(crate) fn read_format<'de, D: Deserializer<'de>, const KNOWN: u16>(input: D) -> Result<u16, D::Error> {
+    let found = u16::deserialize(input)?;
+    if found > KNOWN { Err(D::Error::custom(FORMAT_TOO_NEW)) } else { Ok(found) }
+}
+
+/// Refuses every format version but the known one.
+pub(crate) fn check_format(name: &str, found: u16, known: u16) -> Result<(), Refusal> {
+    let code = if found > known { Code::ProtocolTooNew } else { Code::WireVersion };
+    ensure(found == known, code, || format!("unsupported {name} version {found}").into())
 }
 
 /// A writer that accepts only these bytes, so that the comparison needs no second copy of the message.

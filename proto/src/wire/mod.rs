@@ -14,6 +14,7 @@ mod union;
 
 pub use bytes::{Blob, Fixed, Text};
 pub use canonical::{Wire, decode_canonical, encode_canonical};
+pub(crate) use canonical::{check_format, read_format};
 pub use list::List;
 pub(crate) use part::content;
 pub use part::{elements, nth, part};

@@ -8,6 +8,7 @@ use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{KeyList, SignatureCheck};
 use cybermesh_proto::merkle::verify_inclusion;
+use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Class, Code, Count, Epoch, Height, ItemId, Refusal, TimeUs};
@@ -103,10 +104,13 @@ fn run_steps(
     let receipt: Receipt = decode_canonical(bytes)?;
     *step = Step::Genesis;
     let genesis = TrustedGenesis::open(receipt.genesis.as_slice(), trust.chain, signatures)?;
+    // A newer version may have outcomes and events that this program cannot read.
+    let unless_too_new =
+        |refusal: Refusal| check_not_too_new(receipt.decision.protocol_version).err().unwrap_or(refusal);
     *step = Step::Outcome;
-    let outcome = check_outcome(receipt.leaf.outcome)?;
+    let outcome = check_outcome(receipt.leaf.outcome).map_err(unless_too_new)?;
     *step = Step::Leaf;
-    check_leaf(&receipt)?;
+    check_leaf(&receipt).map_err(unless_too_new)?;
     *step = Step::History;
     let certified = certified_top(&receipt.decision, &receipt.decision_proof, trust.chain)?;
     *step = Step::RememberedEnds;

@@ -28,6 +28,7 @@ use cybermesh_proto::consensus::{Decision, EpochChange, Outbox, OutboxHeads};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, DecisionHash, Height, Refusal};
 
@@ -248,8 +249,11 @@ impl RecordVerifier {
             let proven = self.control(partition, &front.value, stored);
             proven.map(|proven| self.within_trusted_heads(partition, proven?))
         };
-        let unproven =
-            || Err(Refusal::new(Code::RecordUnproven, "no commits record or epoch change proves the record"));
+        let protocol = self.client.committee().protocol;
+        let unproven = || -> Result<_, Refusal> {
+            check_not_too_new(protocol)?;
+            Err(Refusal::new(Code::RecordUnproven, "no commits record or epoch change proves the record"))
+        };
         let result = match result {
             None if front.expiry != Expiry::Expired => {
                 self.streams.get_mut(&partition)?.waiting.push_front(front);
@@ -385,6 +389,12 @@ impl RecordVerifier {
     /// record can fill the buffer behind it, so that the caller never reaches the watermark of commits.
     pub fn expire_marked_commits(&mut self) {
         self.streams.get_mut(&self.topics.commits()).into_iter().for_each(Stream::settle);
+    }
+
+    /// Refuses to go on if an epoch change has proven that the chain is too new. The code of a refused record proves
+    /// nothing, because any record can claim a newer format.
+    pub fn check_not_too_new(&self) -> Result<(), Refusal> {
+        check_not_too_new(self.client.committee().protocol)
     }
 
     /// Returns the epochs that the verifier knows.

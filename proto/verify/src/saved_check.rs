@@ -97,6 +97,8 @@ pub struct Report {
     pub height: Height,
     /// The epoch of the newest certificate, if that epoch has ended.
     pub retired: Option<Epoch>,
+    /// The refusal if an epoch change proves that the chain is too new. The defects may then be true records.
+    pub too_new: Option<Refusal>,
 }
 
 /// The check's state for one partition.
@@ -349,6 +351,7 @@ impl SavedCheck {
         self.defects.truncate(DEFECTS_MAX);
         let (records, height) = (self.proven, self.height);
         Report {
+            too_new: self.records.check_not_too_new().err(),
             defects: self.defects,
             unchecked: self.unchecked,
             records,

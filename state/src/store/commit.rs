@@ -52,7 +52,7 @@ impl StateStore {
         advance_logs(&mut batch, &mut head, applied)?;
         head.synced_generation = commit.synced_generation;
         let Decision { height, time_us, .. } = applied.decision;
-        rows::put_block(&mut batch, applied, self.newest.tree());
+        rows::put_block(&mut batch, applied, self.newest.tree(), &head.context);
         let index_keys = journal::keys_of(height, &applied.items);
         index::put(&mut batch, height, &index_keys);
         search::put(&mut batch, applied);
@@ -61,6 +61,7 @@ impl StateStore {
         put_block(&mut batch, &applied.decision, commit.header, commit.batches, &applied.items)?;
         let context = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due)?;
         put_head(&mut batch, head.newest, &context, head.synced_generation);
+        head.context = encode_canonical(&context);
         reader.db.write(batch)?;
         let mut cache = reader.cache();
         for ((_, value), hash) in applied.writes.iter().zip(&applied.tree.key_hashes) {

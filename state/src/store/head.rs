@@ -33,6 +33,8 @@ pub(crate) struct Head {
     pub(crate) seqs: BTreeMap<(u16, u32), u64>,
     /// The newest synced generation of the safety record.
     pub(crate) synced_generation: u64,
+    /// The encoded consensus context, which goes into the undo record of the next block.
+    pub(crate) context: Vec<u8>,
 }
 
 impl HeadSummary {

@@ -81,6 +81,12 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, keys: &[Key]) {
     }
 }
 
+/// Decodes a row that [`put`] has written.
+pub(super) fn decode(name: &[u8], row: &[u8]) -> Result<Vec<Key>, StateError> {
+    let keys = Reader::new(row).list(|reader| reader.bytes().map(Key::from_slice));
+    keys.ok_or_else(|| UNINDEXED.damaged(name, "invalid list of keys"))
+}
+
 impl StateReader {
     fn tail<T>(&self, work: impl FnOnce(&mut Tail) -> T) -> T {
         work(&mut self.index.tail.write().unwrap_or_else(PoisonError::into_inner))
@@ -104,8 +110,7 @@ impl StateReader {
         let mut open = Runs::default();
         for row in self.db.scan(&UNINDEXED, &keys::at(self.floors.get(Floor::Unindexed)), keys::END)? {
             let (name, bytes) = row?;
-            let keys = Reader::new(&bytes).list(|reader| reader.bytes().map(Key::from_slice));
-            open.add(keys.ok_or_else(|| UNINDEXED.damaged(&name, "invalid list of keys"))?);
+            open.add(decode(&name, &bytes)?);
         }
         self.tail(|tail| *tail = Tail { open, height: self.newest().height, ..Tail::default() });
         Ok(())

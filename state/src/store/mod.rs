@@ -29,6 +29,7 @@ mod outbox;
 mod prune;
 mod reads;
 mod restore;
+mod rollback;
 pub(crate) mod rows;
 mod scrub;
 pub mod search;
@@ -41,7 +42,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use cybermesh_proto::{ChainId, Height};
 
-use crate::db::{Access, Db, DbSpec, WaitForSpace};
+use crate::db::{Access, Db, DbSpec, Migration, WaitForSpace};
 use crate::error::StateError;
 use crate::expiry::{Expiry, Floor, Floors, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
@@ -57,6 +58,7 @@ pub use load::{InitialLoader, InitialState};
 pub use outbox::OutboxLeaf;
 pub use prune::Horizon;
 pub use reads::ConsensusContext;
+pub use rollback::Rewind;
 pub use tiles::Log;
 pub use transactions::{Transaction, TxProof};
 pub use versions::Version;
@@ -99,10 +101,23 @@ pub(crate) const SPEC: DbSpec = DbSpec {
         Expiry(HEADERS, Floor::Decisions, HeightAt::Start),
         Expiry(ITEMS, Floor::Decisions, HeightAt::Start),
     ],
+    migrations: MIGRATIONS,
     sync: SyncKind::State,
     before: Failpoint::StateBefore,
     after: Failpoint::StateAfter,
 };
+
+const MIGRATIONS: &[Migration] = &[
+    // Protocol version 18 exists only for tests. Its layout has a copy of each header among the marks.
+    #[cfg(debug_assertions)]
+    Migration {
+        format: 10,
+        protocol: 18,
+        family: HEADERS,
+        batch_rows: 64,
+        change: |batch, key, header| batch.put(&MARKS, &keys::key(&[&[2], key]), header),
+    },
+];
 
 /// The single write handle of the state store. Blocks execute on this handle, because it caches their rows.
 pub struct StateStore {
@@ -131,12 +146,19 @@ impl StateStore {
         self.reader.db.on_full_disk(wait);
     }
 
-    /// Opens the store, rebuilds the tree from the rows, and runs the startup checks. Only the newest height can be
-    /// read until [`Self::restore_from`] has been called.
+    /// Opens the store, rebuilds the tree from the rows, and runs the startup checks. Only the newest
+    /// height can be read until [`Self::restore_from`] has been called.
     pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
         let reader = open::open(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner, memory, |_| Ok(()))?;
         reader.expire(Floor::ALL);
         Ok(Self { newest: reader.current(), reader })
+    }
+
+    /// Finishes the migrations that are due, after which older programs refuse the store. Call it before any commit.
+    pub fn migrate(&self) -> Result<(), StateError> {
+        // A block runs under a version only after its activation is certified, so no rollback can undo the activation.
+        let newest = self.reader.decision(self.reader.newest().height)?;
+        newest.map_or(Ok(()), |newest| self.reader.db.migrate(&MARKS, newest.protocol_version))
     }
 
     /// Checks that the store would open, without modifying it. No other process may write to the store
@@ -206,8 +228,16 @@ fn check_height(height: Height, oldest: Height, newest: Height) -> Result<(), St
 impl StateReader {
     /// Counts the rows of a family and verifies their checksums. Only tests call this method.
     pub fn count_rows(&self, name: &str) -> Result<usize, StateError> {
+        self.all_rows(name)?.try_fold(0, |rows, row| row.map(|_| rows + 1))
+    }
+
+    /// Returns the keys and values of a family. Only tests call this method.
+    pub fn all_rows(
+        &self,
+        name: &str,
+    ) -> Result<impl Iterator<Item = Result<crate::db::Row, StateError>>, StateError> {
         let family = SPEC.families.iter().find(|family| family.name == name);
-        let family = family.ok_or_else(|| StateError::disk(NAME, "count rows", "no such family"))?;
-        self.db.scan(family, &[], &[0xff])?.try_fold(0, |rows, row| row.map(|_| rows + 1))
+        let family = family.ok_or_else(|| StateError::disk(NAME, "read rows", "no such family"))?;
+        self.db.scan(family, &[], &[0xff])
     }
 }

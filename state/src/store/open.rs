@@ -35,6 +35,7 @@ pub(super) fn open(
         history: Frontier::default(),
         seqs: BTreeMap::new(),
         synced_generation: floors::read_mark(&db, keys::SYNCED_GENERATION, "invalid number")?,
+        context: db.get_required(&MARKS, keys::CONSENSUS_CONTEXT)?,
     };
     let tree = rows::rebuild(&db, progress)?;
     ensure_equal("root of the rows", &newest.state_root, &tree.root())?;

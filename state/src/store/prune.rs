@@ -49,7 +49,7 @@ impl StateStore {
             }
             reader.db.write(batch)?;
             failpoints::hit(Failpoint::Pruning);
-            reader.expire(PRUNED);
+            reader.expire(Floor::ALL);
         }
         Ok(())
     }

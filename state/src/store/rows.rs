@@ -5,7 +5,7 @@
 //! | `rows` | subtree id, hashed key | the key and the value, so a scan finds the rows in the order of the tree |
 //! | `keys` | key | nothing; the family orders the keys of all rows except the scores |
 //! | `entries` | subtree id | the root, the count and the salt of the subtree |
-//! | `undo` | height | the entries and values that the block replaced |
+//! | `undo` | height | the consensus context, entries and values that the block replaced |
 //!
 //! The executor hands over hashes and replaced values, so a commit neither hashes nor reads a row.
 
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use cybermesh_executor::applied::{Applied, Writes};
 use cybermesh_executor::rows::Space;
 use cybermesh_executor::rows::keys::describe_subtree;
-use cybermesh_executor::tree::{Builder, Tree};
+use cybermesh_executor::tree::{Builder, Tree, TreeUpdate};
 use cybermesh_executor::view::{Row, ViewError};
 use cybermesh_proto::state_proof::{Entry, key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height};
@@ -33,6 +33,8 @@ pub(super) type Entries = BTreeMap<Vec<u8>, Entry>;
 
 /// The state before a block, as far as the block changed it.
 pub(super) struct Undo {
+    /// The encoded consensus context.
+    pub(super) context: Vec<u8>,
     pub(super) entries: Entries,
     pub(super) rows: Writes,
 }
@@ -87,22 +89,19 @@ pub(super) fn decode_owned(name: &[u8], bytes: &[u8]) -> Result<Row, StateError>
     decode(name, bytes).map(|(key, value)| (key.to_vec(), value.to_vec()))
 }
 
-/// Writes the changed rows and entries of a block, and its undo record. `before` is the tree before the block.
-pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree) {
+/// Writes the changed rows and entries of a block, and its undo record. `before` and `context` are the tree and the
+/// encoded consensus context before the block.
+pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree, context: &[u8]) {
     let Applied { writes, replaced, tree: update, .. } = applied;
     let mut undo = Vec::new();
+    put_bytes(&mut undo, context);
     let entries: Vec<_> = update.subtrees.iter().filter_map(|id| Some((id, before.entry(id)?))).collect();
     put_varint(&mut undo, entries.len() as u64);
     for (id, entry) in entries {
         put_bytes(&mut undo, id);
         put_bytes(&mut undo, &entry.to_bytes());
     }
-    for id in &update.subtrees {
-        match update.tree.entry(id) {
-            Some(entry) => put_entry(batch, id, &entry),
-            None => batch.delete(&ENTRIES, &keys::key(&[id])),
-        }
-    }
+    put_entries(batch, update);
     let mut changes = Vec::with_capacity(writes.len());
     for (((key, new), old), hash) in writes.iter().zip(replaced).zip(&update.key_hashes) {
         put_bytes(&mut undo, key);
@@ -131,11 +130,30 @@ pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree)
     batch.put(&UNDO, &keys::number(applied.decision.height.get().saturating_sub(1)), &undo);
 }
 
+/// Writes the rows of an undo record, and the entries of the tree that they restore.
+pub(super) fn put_undone(batch: &mut Batch<'_>, rows: &Writes, update: &TreeUpdate) {
+    put_entries(batch, update);
+    put_rows(batch, rows.iter().filter_map(|(key, value)| Some((key.as_slice(), value.as_deref()?))));
+    for (key, _) in rows.iter().filter(|(_, value)| value.is_none()) {
+        batch.delete(&ROWS, &name_of(key, &key_hash(key)));
+        batch.delete(&KEYS, &keys::key(&[key]));
+    }
+}
+
+fn put_entries(batch: &mut Batch<'_>, update: &TreeUpdate) {
+    for id in &update.subtrees {
+        match update.tree.entry(id) {
+            Some(entry) => put_entry(batch, id, &entry),
+            None => batch.delete(&ENTRIES, &keys::key(&[id])),
+        }
+    }
+}
+
 pub(super) fn put_entry(batch: &mut Batch<'_>, id: &[u8], entry: &Entry) {
     batch.put(&ENTRIES, &keys::key(&[id]), &entry.to_bytes());
 }
 
-/// Writes the rows of a new store. Writing a row twice does no harm.
+/// Writes rows without an undo record. Writing a row twice does no harm.
 pub(super) fn put_rows<'a>(batch: &mut Batch<'_>, rows: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) {
     let mut ordered = Vec::new();
     for (key, value) in rows {
@@ -157,6 +175,7 @@ impl Undo {
     }
 
     fn read(mut reader: Reader<'_>) -> Option<Self> {
+        let context = reader.bytes()?.to_vec();
         let mut entries = Entries::new();
         for _ in 0..reader.varint()? {
             entries.insert(reader.bytes()?.to_vec(), Entry::from_bytes(reader.bytes()?)?);
@@ -167,7 +186,7 @@ impl Undo {
             let value = reader.bytes()?;
             Some((key, existed.then(|| value.to_vec())))
         })?;
-        Some(Self { entries, rows })
+        Some(Self { context, entries, rows })
     }
 }
 

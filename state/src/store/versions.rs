@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Included};
 use std::sync::{Arc, PoisonError};
 
-use cybermesh_executor::tree::{self, Scan, Tree, TreeView};
+use cybermesh_executor::applied::Writes;
+use cybermesh_executor::tree::{self, Scan, Tree, TreeUpdate, TreeView};
 use cybermesh_executor::view::{Row, View, ViewError};
 use cybermesh_proto::state_proof::{StateProof, key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height, TimeUs};
@@ -122,6 +123,19 @@ impl Version {
         &self.rows.snapshot
     }
 
+    /// Returns a row as the snapshot has it, without the undone values.
+    pub(super) fn stored(&self, subtree: &[u8], hash: Digest) -> Result<Option<Row>, StateError> {
+        self.rows.stored(&keys::row(subtree, &hash))
+    }
+
+    /// Turns this version into that of the preceding height, with the tree and the rows of its undo record.
+    pub(super) fn go_back(&mut self, height: Height, tree: Tree, replaced: Writes) {
+        (self.height, self.tree) = (height, tree);
+        let mut layer = self.rows.undone.pop().map(Arc::unwrap_or_clone).unwrap_or_default();
+        layer.extend(replaced);
+        self.rows.undone.push(Arc::new(layer));
+    }
+
     /// Returns the value of a row. The tree knows which rows exist, so an absent row costs no read.
     fn value(&self, key: &[u8], read: impl FnOnce(Digest) -> Value) -> Result<Option<Vec<u8>>, ViewError> {
         let subtree = subtree_of(key).unwrap_or_default();
@@ -189,7 +203,7 @@ impl TreeView for Version {
     }
 
     fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
-        // Only the versions that a start has restored have layers. The value of the lowest block wins.
+        // Only the versions that undo records have restored have layers. The value of the lowest block wins.
         let mut undone = BTreeMap::new();
         for layer in &self.rows.undone {
             let rows = layer.range(subtree.to_vec()..).take_while(|(key, _)| key.starts_with(subtree));
@@ -252,9 +266,16 @@ impl StateReader {
         })
     }
 
-    fn undo(&self, height: Height) -> Result<Undo, StateError> {
+    /// Returns the undo record that restores `height` from the tree of the next height, and the restored tree. The
+    /// root of that tree must equal the root in the decision.
+    pub(super) fn undo(&self, height: Height, after: &Tree) -> Result<(Undo, TreeUpdate), StateError> {
         let record = self.retained(Floor::Undo, height, || self.db.get_required(&UNDO, &keys::at(height)))?;
-        Undo::decode(height, &record)
+        let undo = Undo::decode(height, &record)?;
+        let update = after.update(&undo.rows, |id| rows::salt(&undo.entries, id))?;
+        if let Some(decision) = self.decision(height)? {
+            ensure_equal("root of a restored state", &decision.state_root, &update.tree.root())?;
+        }
+        Ok((undo, update))
     }
 }
 
@@ -269,11 +290,8 @@ impl StateStore {
         // One layer undoes all blocks below the kept versions.
         let mut layer = Layer::new();
         for height in (certified.get()..kept.height.get()).rev().map(Height::new) {
-            let undo = reader.undo(height)?;
-            tree = tree.update(&undo.rows, |id| rows::salt(&undo.entries, id))?.tree;
-            if let Some(decision) = reader.decision(height)? {
-                ensure_equal("root of a restored state", &decision.state_root, &tree.root())?;
-            }
+            let (undo, update) = reader.undo(height, &tree)?;
+            tree = update.tree;
             let writes = undo.rows.len();
             for (key, value) in undo.rows {
                 // A row that the blocks created and deleted again needs no memory.
@@ -341,6 +359,6 @@ impl TreeView for StateStore {
     }
 
     fn row(&self, subtree: &[u8], hash: Digest) -> Result<Row, ViewError> {
-        self.newest.rows.stored(&keys::row(subtree, &hash))?.ok_or_else(|| ViewError::differs(subtree))
+        self.newest.stored(subtree, hash)?.ok_or_else(|| ViewError::differs(subtree))
     }
 }

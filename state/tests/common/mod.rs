@@ -56,7 +56,8 @@ impl TestDir {
     }
 
     pub fn try_open(&self) -> Result<StateStore, StateError> {
-        StateStore::open(&self.path(), &owner(), &memory())
+        let store = StateStore::open(&self.path(), &owner(), &memory())?;
+        store.migrate().map(|()| store)
     }
 
     pub fn open(&self) -> StateStore {

@@ -125,6 +125,16 @@ export const tests = {
     await expectAccessible(tab, 'verify, failed');
   },
 
+  async 'a receipt of a newer format is too new, and not invalid'() {
+    const { chain, bytes } = receiptCase('Ed25519: applied');
+    const newer = Buffer.from(bytes);
+    newer[1] += 1;
+    const tab = await check(chain, newer);
+    await tab.concludes('The file is unverified.');
+    await tab.shows('Too new', 'protocol.too_new');
+    assert.equal(await tab.proofs('failed').count(), 0);
+  },
+
   async 'a receipt of another chain fails with genesis.other'() {
     const { event } = await shared();
     await expectRefusal(await check('ab'.repeat(32), readFileSync(event.receipt)), 'genesis.other');

@@ -35,7 +35,7 @@ const CONTENT = {
   case: [CASE, TYPE, ATTACKER, 'edge-2'],
   block: [TYPE, ATTACKER, 'edge-1'],
   rules: [ATTACKER, DENIED, REASON, COMPLETE],
-  validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step'],
+  validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step', /Protocol version \d+ is active/, /protocol 17/],
   kafka: [/The bridge of this node (writes|is ready)/, 'ai.anomalies.v1', 'control.events.v1', 'event.unsigned', /Kafka has (at least )?\d+ dead letters/, 'cannot be retried', 'cybermesh dlq retry --all --code '],
   health: [/disk/i, '4 of 4', '3 are needed', /Events per second since [\d-]+ \d\d:\d\d UTC/, /finality/i, /Kafka/, 'Result'],
 };

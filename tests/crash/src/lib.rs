@@ -6,7 +6,7 @@
 //! - [`kill`] kills the child at random moments and at each of its failpoints.
 //! - [`disk`] and [`power_cut`] simulate a power loss from a trace of all writes and syncs, which a preloaded
 //!   library (`tests/powerloss`) records. [`power_cut`] also shows that the tests detect every skipped sync.
-//! - [`steps`] interrupts pruning, joining and indexing at each of their steps.
+//! - [`steps`] interrupts pruning, joining, indexing, a rollback and a migration at each of their steps.
 
 pub mod acks;
 pub mod check;

@@ -4,7 +4,9 @@
 //! - `cuts <n> <seed>` simulates n power cuts.
 //! - `finds <seed>` skips each kind of sync and checks that a power cut exposes the omission.
 //! - `refuses <seed>` makes a write fail and checks that the store is poisoned.
-//! - `steps <seed>` crashes pruning, joining and indexing at each step.
+//! - `steps <seed>` crashes pruning, joining, indexing and a rollback at each step.
+//! - `migration <seed>` crashes a migration at each step, and `migration-on <disk>` lets it fill a small file system.
+//!   Both need `CYBERMESH_TEST_PROTOCOL_MAX=18`.
 //! - `child`, `full` and `perform` run the process under test.
 
 use std::path::Path;
@@ -30,21 +32,20 @@ fn number(text: &str) -> Result<u64, CrashError> {
     text.parse().map_err(|_| CrashError::Violation(format!("{text} is not a number")))
 }
 
-fn crash_each_step(seed: u64) -> Result<(), CrashError> {
+fn crash_each_step(operations: &[Operation], seed: u64) -> Result<(), CrashError> {
     let began = Instant::now();
     let mut crashes = 0;
     // The operations run side by side, because each of them often waits for the disk.
-    let runs = Operation::ALL.map(|operation| std::thread::spawn(move || steps::run(operation, seed)));
-    for (operation, result) in Operation::ALL.into_iter().zip(runs.map(std::thread::JoinHandle::join)) {
+    let spawn = |&operation: &Operation| std::thread::spawn(move || steps::run(operation, seed));
+    let runs = Vec::from_iter(operations.iter().map(spawn));
+    let results = Vec::from_iter(runs.into_iter().map(std::thread::JoinHandle::join));
+    for (operation, result) in operations.iter().zip(results) {
         let (kills, cuts) =
             result.map_err(|_| CrashError::Violation(format!("{operation:?} panicked")))??;
         println!("  {operation:?}: {kills} kills, {cuts} power cuts");
         crashes += kills + cuts;
     }
-    println!(
-        "steps: pruning, joining and indexing survived {crashes} crashes, {} s",
-        began.elapsed().as_secs()
-    );
+    println!("steps: {operations:?} survived {crashes} crashes, {} s", began.elapsed().as_secs());
     Ok(())
 }
 
@@ -58,7 +59,12 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
         ["perform", operation, directory, source] => {
             Operation::ALL[number(operation)? as usize].perform(Path::new(directory), Path::new(source))
         }
-        ["steps", seed] => crash_each_step(number(seed)?),
+        ["steps", seed] => crash_each_step(&Operation::ALL[..Operation::Migrate as usize], number(seed)?),
+        ["migration", seed] => crash_each_step(&[Operation::Migrate], number(seed)?),
+        ["migration-on", disk] => {
+            println!("the migration continued after {} full disks", steps::migrate_on_full_disk(Path::new(disk))?);
+            Ok(())
+        }
         ["refuses", seed] => {
             let acks = kill::failed_write(number(seed)?)?;
             println!("the failed write poisoned the store, and all acknowledged writes survived: {acks:?}");
@@ -102,7 +108,7 @@ fn run(arguments: &[&str]) -> Result<(), CrashError> {
             Ok(())
         }
         _ => Err(CrashError::Violation(
-            "kills <n> <seed> | cuts <n> <seed> | steps <seed> | finds <seed> | refuses <seed>".to_owned(),
+            "kills <n> <seed> | cuts <n> <seed> | steps <seed> | migration <seed> | finds <seed> | refuses <seed>".to_owned(),
         )),
     }
 }

@@ -21,6 +21,7 @@ use cybermesh_proto::consensus::{
 };
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{Algorithm, Scheme};
+use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{BatchSeq, Count, Epoch, Height, TimeUs, ValidatorIndex, View};
@@ -58,6 +59,7 @@ fn genesis() -> Result<&'static TrustedGenesis, CrashError> {
         // With short lags, the head of a snapshot has 97 blocks.
         genesis.limits.anchor_lag = 8;
         genesis.limits.registry_lag = 32;
+        genesis.protocol_version = Supported::by_this_program().max;
         TrustedGenesis::from_local(genesis, &AcceptAll)
     });
     trusted.as_ref().map_err(failed)
@@ -117,7 +119,8 @@ impl Replica {
         }
         Ok(Self {
             payload: PayloadStore::open(&payload, &owner, &memory())?,
-            state: StateStore::open(&state, &owner, &memory())?,
+            state: StateStore::open(&state, &owner, &memory())
+                .and_then(|state| state.migrate().map(|()| state))?,
         })
     }
 
@@ -157,6 +160,14 @@ impl Replica {
         };
         self.payload.put(&[Payload::Certificate(height, &encode_canonical(&certificate))])?;
         Ok(applied.decision)
+    }
+
+    /// Extends the chain to a height.
+    pub(crate) fn extend_to(&mut self, height: Height) -> Result<(), CrashError> {
+        while self.state.reader().newest().height < height {
+            self.extend()?;
+        }
+        Ok(())
     }
 
     fn next_block(&self, batches: Vec<BatchRef>) -> Result<Block, CrashError> {

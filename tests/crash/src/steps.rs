@@ -1,4 +1,4 @@
-//! Interrupts pruning, joining and the writing of an index file at each of their steps.
+//! Interrupts pruning, joining, the writing of an index file, a rollback and a migration at each of their steps.
 //!
 //! The child dies at every hit of every failpoint of an operation. Each death is checked as a kill and as a
 //! power cut. The power also fails after every rename and every change of a folder in one complete run, and after
@@ -14,8 +14,8 @@ use std::process::Command;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_state::Horizon;
 use cybermesh_state::failpoints::Failpoint;
+use cybermesh_state::{Horizon, StateError};
 use tempfile::TempDir;
 
 use crate::disk::{Disk, Survival};
@@ -32,6 +32,14 @@ const HORIZONS: [Horizon; 2] = [
 ];
 /// The number of heights in one table file.
 const HEIGHTS_PER_FILE: u8 = 90;
+/// The height to which a rollback leads in three steps, past the end of a tile.
+const ROLLED_BACK: Height = Height::new(200);
+/// The file of a migrated store.
+const MIGRATED: &str = "10\nprotocol 18\n";
+/// The marks of a migrated store: nine of every store, the cursor, and one for each header.
+const MIGRATED_MARKS: usize = 9 + 1 + HEIGHT.get() as usize;
+/// A full disk leaves 12 KiB more space in each round, which is less than one batch of the migration.
+const FREE_STEP_BYTES: u64 = 12 * 1024;
 /// The signal with which a failpoint ends the child.
 const SIGABRT: i32 = 6;
 
@@ -55,29 +63,52 @@ pub enum Operation {
     Replace,
     /// A node moves its index keys from memory into a table file.
     Index,
+    /// An operator undoes results, which an index file and a merged segment contain.
+    RollBack,
+    /// A node opens a store whose migration is due. The process must support protocol version 18.
+    Migrate,
 }
 
 impl Operation {
     /// All operations in numeric order.
-    pub const ALL: [Self; 4] = [Self::Prune, Self::Join, Self::Replace, Self::Index];
+    pub const ALL: [Self; 6] =
+        [Self::Prune, Self::Join, Self::Replace, Self::Index, Self::RollBack, Self::Migrate];
 
     /// Performs the operation on the stores in `directory`. A snapshot comes from the stores in `source`.
     pub fn perform(self, directory: &Path, source: &Path) -> Result<(), CrashError> {
-        if self == Self::Prune {
+        if matches!(self, Self::Join | Self::Replace) {
+            Replica::start(source)?.export_to(directory)?;
+        }
+        let mut replica = Replica::start(directory)?;
+        match self {
+            Self::Prune => HORIZONS.iter().try_for_each(|horizon| replica.prune(horizon)),
+            Self::Index => Ok(replica.state.reader().flush_index()?),
+            Self::RollBack => Ok(replica.state.roll_back(ROLLED_BACK)?),
+            Self::Join | Self::Replace | Self::Migrate => Ok(()),
+        }
+    }
+
+    /// Creates the stores before the operation.
+    fn prepare(self, directory: &Path) -> Result<(), CrashError> {
+        if self == Self::Migrate {
+            // A second start would migrate the store.
             let mut replica = Replica::start(directory)?;
-            return HORIZONS.iter().try_for_each(|horizon| replica.prune(horizon));
+            replica.extend_to(HEIGHT)?;
+            return Ok(replica.state.compact()?);
         }
-        if self == Self::Index {
-            return Ok(Replica::start(directory)?.state.reader().flush_index()?);
+        extend_to(directory, self.first_height())?;
+        if self == Self::RollBack {
+            let replica = Replica::start(directory)?;
+            replica.state.reader().flush_index()?;
+            replica.state.reader().merge_all_segments(true)?;
         }
-        Replica::start(source)?.export_to(directory)?;
-        Replica::start(directory).map(drop)
+        Ok(())
     }
 
     /// Returns the height of the stores before the operation.
     const fn first_height(self) -> Height {
         match self {
-            Self::Prune | Self::Index => HEIGHT,
+            Self::Prune | Self::Index | Self::RollBack | Self::Migrate => HEIGHT,
             Self::Join => Height::ZERO,
             Self::Replace => Height::new(20),
         }
@@ -87,7 +118,7 @@ impl Operation {
     const fn last_floor(self) -> Height {
         match self {
             Self::Prune => HORIZONS[1].blocks,
-            Self::Index => Height::ZERO,
+            Self::Index | Self::RollBack | Self::Migrate => Height::ZERO,
             Self::Join | Self::Replace => HEIGHT,
         }
     }
@@ -99,6 +130,7 @@ impl Operation {
             Self::Index => {
                 return vec![Failpoint::IndexWritten, Failpoint::IndexIngested, Failpoint::StateAfter];
             }
+            Self::RollBack | Self::Migrate => return vec![Failpoint::StateBefore, Failpoint::StateAfter],
         };
         [own, &[Failpoint::StateBefore, Failpoint::PayloadBefore]].concat()
     }
@@ -140,6 +172,38 @@ pub fn run(operation: Operation, seed: u64) -> Result<(u64, u64), CrashError> {
     Ok((kills, bench.cuts))
 }
 
+/// Migrates a store with more and more free space, and returns how often the disk was full during the batches. `disk`
+/// must be an empty, small file system.
+pub fn migrate_on_full_disk(disk: &Path) -> Result<u64, CrashError> {
+    let mut bench = Bench::new(Operation::Migrate, 1)?;
+    let (directory, filler) = (disk.join("data"), disk.join("filler"));
+    let mut interrupted = 0;
+    for round in 0.. {
+        std::fs::create_dir(&directory)?;
+        bench.before.cut(Survival::Nothing, &mut bench.random, &directory)?;
+        let mut file = std::fs::File::create(&filler)?;
+        let filled = std::io::copy(&mut std::io::repeat(1), &mut file);
+        ensure(filled.is_err(), || "the disk never fills".to_owned())?;
+        file.set_len(file.metadata()?.len().saturating_sub(round * FREE_STEP_BYTES))?;
+        match Replica::start(&directory) {
+            Ok(_) => break,
+            Err(CrashError::Store(StateError::Full { .. })) => {
+                interrupted += u64::from(is_migrated(&directory)?)
+            }
+            Err(other) => return Err(other),
+        }
+        file.set_len(0)?;
+        bench.recover(&directory, &format!("full disk in round {round}"))?;
+        std::fs::remove_dir_all(&directory)?;
+    }
+    ensure(interrupted > 1, || "the disk was never full between two batches".to_owned())?;
+    Ok(interrupted)
+}
+
+fn is_migrated(directory: &Path) -> Result<bool, CrashError> {
+    Ok(std::fs::read_to_string(directory.join("state/FORMAT"))? == MIGRATED)
+}
+
 /// The data that all crashes of one operation share.
 struct Bench {
     operation: Operation,
@@ -169,7 +233,7 @@ impl Bench {
         let library = power_cut::library(tools.path())?;
         let mut random = Rng::new(seed);
         let source = TempDir::new()?;
-        extend_to(source.path(), operation.first_height())?;
+        operation.prepare(source.path())?;
         let before = Disk::load(source.path())?;
         extend_to(source.path(), HEIGHT)?;
         let copy = TempDir::new()?;
@@ -225,16 +289,26 @@ impl Bench {
         let operation = self.operation;
         let mut replica = Replica::start(directory)?;
         let height = replica.state.reader().newest().height;
-        ensure([operation.first_height(), HEIGHT].contains(&height), || {
+        let is_rollback = operation == Operation::RollBack;
+        let is_between = is_rollback && (ROLLED_BACK..HEIGHT).contains(&height);
+        ensure(is_between || [operation.first_height(), HEIGHT].contains(&height), || {
             format!("the store is at height {height}")
         })?;
         replica.check()?;
-        let took_effect = replica.state.reader().oldest() == operation.last_floor();
+        if operation == Operation::Migrate {
+            let marks = replica.state.reader().count_rows("marks")?;
+            ensure(is_migrated(directory)? && marks == MIGRATED_MARKS, || {
+                format!("the start left the migration unfinished, with {marks} marks")
+            })?;
+        }
+        let took_effect = replica.state.reader().oldest() == operation.last_floor()
+            && (!is_rollback || height == ROLLED_BACK);
         if !took_effect || matches!(operation, Operation::Prune | Operation::Index) {
             drop(replica);
             operation.perform(directory, self.source.path())?;
             replica = Replica::start(directory)?;
         }
+        replica.extend_to(HEIGHT)?;
         ensure(replica.extend()? == self.next, || "the next block has another result".to_owned())?;
         replica.check()?;
         let folders: Vec<_> = std::fs::read_dir(directory)?.collect();
@@ -248,10 +322,7 @@ fn extend_to(directory: &Path, height: Height) -> Result<(), CrashError> {
     // Each start gives the heights before it table files of their own, which pruning deletes whole.
     for first in (0..height.get()).step_by(HEIGHTS_PER_FILE.into()) {
         let last = height.min(Height::new(first + u64::from(HEIGHTS_PER_FILE)));
-        let mut replica = Replica::start(directory)?;
-        while replica.state.reader().newest().height < last {
-            replica.extend()?;
-        }
+        Replica::start(directory)?.extend_to(last)?;
     }
     Ok(())
 }

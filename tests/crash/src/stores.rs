@@ -46,7 +46,14 @@ pub fn block(seed: u64, height: u64) -> BlockId {
 pub fn record(generation: u64, height: u64) -> Option<SafetyRecord> {
     let root = EpochRoot { height: Height::ZERO, block: BlockId(Digest::ZERO) };
     let set = ValidatorSet::new(Vec::new())?;
-    let committee = Committee::new(owner().chain, Epoch::ZERO, Scheme::Ed25519, set, root);
+    let committee = Committee::new(
+        owner().chain,
+        Epoch::ZERO,
+        Scheme::Ed25519,
+        set,
+        root,
+        cybermesh_proto::PROTOCOL_VERSION,
+    );
     let fresh = SafetyRecord::fresh(&committee, Generation(generation));
     let view = View::new(height);
     let statement = fresh.high_qc.statement(owner().chain);

@@ -30,6 +30,7 @@ pub mod power;
 mod producers;
 mod programs;
 mod prometheus;
+mod runbook;
 mod saved;
 pub mod scenarios;
 mod small_disk;

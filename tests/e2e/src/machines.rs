@@ -124,6 +124,14 @@ impl Machines {
         self.helpers.last_mut().ok_or_else(|| io::Error::other("no helper"))
     }
 
+    /// Returns the id of a process in the network namespace of a machine.
+    pub(crate) fn namespace(&self, number: u8) -> io::Result<u32> {
+        self.namespaces
+            .get(usize::from(number) - 1)
+            .copied()
+            .ok_or_else(|| io::Error::other("no such machine"))
+    }
+
     /// Silently drops every packet for which `drops(from, to)` is true.
     pub(crate) fn cut(&self, drops: fn(u8, u8) -> bool) -> Result<(), TestError> {
         let mut rules = String::new();
@@ -147,8 +155,7 @@ impl Machines {
 
     /// Gives a machine a new address. Clients follow it as if by DNS, but the other nodes are not told.
     pub(crate) fn change_address(&self, number: u8) -> Result<(), TestError> {
-        let namespace = self.namespaces.get(usize::from(number) - 1);
-        let namespace = namespace.ok_or_else(|| io::Error::other("no such machine"))?;
+        let namespace = self.namespace(number)?;
         let old = address(number);
         let new = address(number + MOVE_OFFSET);
         shell(&format!(

@@ -31,13 +31,21 @@ pub struct Statements {
     pub messages: u64,
     /// Slots in which two different statements were made.
     pub equivocations: Vec<String>,
+    /// Whether an operator has rolled validators back, which may then attest a second result.
+    pub allows_second_results: bool,
 }
 
 impl Statements {
     /// Creates an empty collection for a chain.
     #[must_use]
     pub fn new(chain: ChainId) -> Self {
-        Self { chain, slots: BTreeMap::new(), messages: 0, equivocations: Vec::new() }
+        Self {
+            chain,
+            slots: BTreeMap::new(),
+            messages: 0,
+            equivocations: Vec::new(),
+            allows_second_results: false,
+        }
     }
 
     /// Returns the number of slots with a statement.
@@ -122,6 +130,7 @@ impl Statements {
         match self.slots.entry((kind, epoch, slot, author)) {
             Entry::Vacant(free) => drop(free.insert(content)),
             Entry::Occupied(known) if *known.get() == content => {}
+            Entry::Occupied(_) if kind == "attestation" && self.allows_second_results => {}
             Entry::Occupied(_) => {
                 self.equivocations
                     .push(format!("validator {author} made two {kind}s in slot {slot} of epoch {epoch}"));

@@ -11,6 +11,7 @@ mod tables;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use cybermesh_e2e::scenarios::bad_build::{self, Difference};
 use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::kit_kills::{self, Kit};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
@@ -19,8 +20,8 @@ use cybermesh_e2e::scenarios::{
     connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full, gateway_kills,
     go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, latency, leader_kills,
     long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas, removal,
-    retention, retired_keys, scrub, steady_load, stream_failover, stream_fanout, takeover, throttled, tokens,
-    topic_changes, wrong_password,
+    retention, retired_keys, rolling_upgrade, scrub, steady_load, stream_failover, stream_fanout, takeover,
+    throttled, tokens, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError};
 use libtest_mimic::{Arguments, Trial};
@@ -44,6 +45,7 @@ fn main() -> ExitCode {
         crashes(),
         disks(),
         operation(),
+        upgrades(),
         bus(),
         bridges(),
         bus_attacks(),
@@ -152,6 +154,20 @@ fn operation() -> Vec<Trial> {
         scenario(&[Kafka, Release], "idle", async |plan| idle::run(&plan, 120, 20).await),
         scenario(&[Kafka, Prometheus], "alerts", async |plan| Ok(tables::alerts(alerts::run(&plan).await?))),
     ]
+}
+
+fn upgrades() -> Vec<Trial> {
+    let mut trials = vec![scenario(&[Kafka], "rolling-upgrade", async |plan| {
+        rolling_upgrade::run(&plan, size("SLACK", 1)).await
+    })];
+    for (suffix, difference) in [("", Difference::Common), ("-rare", Difference::Rare)] {
+        for nodes in 1..=3 {
+            trials.push(scenario(&[Cluster], &format!("bad-build-{nodes}{suffix}"), async move |plan| {
+                bad_build::run(&plan, nodes, difference).await
+            }));
+        }
+    }
+    trials
 }
 
 fn bus() -> Vec<Trial> {
@@ -284,6 +300,10 @@ fn networks() -> Vec<Trial> {
             Ok(Vec::new())
         }));
     }
+    trials.push(scenario(&[Hosts], "install", async |plan| {
+        hosts::install::run(&plan, size("SLACK", 1)).await?;
+        Ok(Vec::new())
+    }));
     trials
 }
 

@@ -222,8 +222,8 @@ pub fn genesis(setup: &Setup) -> Genesis {
         registry: List::new(registry).unwrap(),
         principals: List::default(),
         protected: List::new(protected).unwrap(),
-        // The last version that changed the rules of execution. The golden decisions depend on this number.
-        protocol_version: 16,
+        // The golden decisions are those of the first release, and every later release must compute them.
+        protocol_version: 17,
         continues: None,
     }
 }

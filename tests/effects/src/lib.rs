@@ -26,6 +26,7 @@ pub mod random_policy;
 pub mod scenario;
 pub mod system_items;
 pub mod trace;
+mod upgrades;
 
 pub mod chain;
 

@@ -1,5 +1,5 @@
 //! A seeded random scenario with valid and hostile events, bundles, replays, gaps, verdicts, rules, attacks, agents,
-//! policies and governance changes.
+//! policies, log reports and governance changes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -33,6 +33,8 @@ use crate::system_items::{
 /// A generator of random blocks.
 pub struct Scenario {
     rng: Rng,
+    /// The source of the validators' reports and of upgrades.
+    releases: Rng,
     /// The account of the previous event, which often sends the next one too.
     sender: Option<Account>,
     /// The last events of the previous block, which a crashed producer sends again.
@@ -117,6 +119,7 @@ impl Scenario {
             attack: Attack::new(&mut rng, DETECTORS, accounts[INSIDER].kid()),
             authors: Authors::default(),
             rng,
+            releases: Rng::new(!seed),
             sender: None,
             unconfirmed: Vec::new(),
             accounts,
@@ -152,6 +155,7 @@ impl Scenario {
         items.extend((0..count).map(|_| self.item(fixture)));
         let last = &items[items.len().saturating_sub(4)..];
         self.unconfirmed = last.iter().filter(|item| item.bundle().is_some()).cloned().collect();
+        items.extend(crate::upgrades::items(&mut self.releases, fixture));
         items
     }
 

@@ -20,7 +20,7 @@ use cybermesh_proto::keys::{KeyList, SignatureCheck, ValidatorSignature};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{Text, encode_canonical};
-use cybermesh_proto::{BlockId, Count, Digest, Epoch, Height, Kid, ValidatorIndex, View};
+use cybermesh_proto::{BlockId, Count, Digest, Epoch, Height, Kid, Supported, ValidatorIndex, View};
 
 use crate::accounts::Account;
 use crate::chain::TestChain;
@@ -136,6 +136,12 @@ pub fn validators(remove: &[&str], add: &[Validator]) -> Action {
     })
 }
 
+/// Activates a protocol version.
+#[must_use]
+pub const fn upgrade(version: u32, force: bool) -> Action {
+    Action::Upgrade(control::Upgrade { version, force })
+}
+
 /// Changes parameters.
 #[must_use]
 pub fn parameters(values: &[(&str, u64)]) -> Action {
@@ -227,11 +233,22 @@ pub fn two_votes(fixture: &TestChain, author: u16, epoch: u64, view: u64) -> Ite
 /// Returns a report of the current epoch about a log of `size` lines.
 #[must_use]
 pub fn log_report(fixture: &TestChain, author: u16, report_seq: u64, size: u64) -> Item {
+    report(fixture, author, report_seq, size, Supported::up_to(cybermesh_proto::PROTOCOL_VERSION))
+}
+
+/// Returns a report of the current epoch with a range of versions, about a log of `report_seq` lines.
+#[must_use]
+pub fn range_report(fixture: &TestChain, author: u16, report_seq: u64, supported: Supported) -> Item {
+    report(fixture, author, report_seq, report_seq, supported)
+}
+
+fn report(fixture: &TestChain, author: u16, report_seq: u64, size: u64, supported: Supported) -> Item {
     let statement = LogReportStatement {
         chain: fixture.chain.id,
         epoch: fixture.epoch,
         report_seq: Count::new(report_seq),
         audit_log: LogState { size: Count::new(size), root: Digest::new([9; 32]) },
+        supported,
     };
     let author = ValidatorIndex::try_from(author).unwrap();
     let signature = ValidatorSignature::new(vec![0; 64]).unwrap();

@@ -14,7 +14,7 @@ use cybermesh_executor::view::Writes;
 use cybermesh_executor::window::SPAN;
 use cybermesh_proto::access::{FirstPrincipal, Grant};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
-use cybermesh_proto::consensus::Item;
+use cybermesh_proto::consensus::{Item, LogReport};
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::RegisteredKey;
 use cybermesh_proto::keys::KeyList;
@@ -47,6 +47,8 @@ pub fn genesis(fixture: &TestChain) -> Value {
         "keys": genesis.registry.iter().map(key).collect::<Vec<_>>(),
         "principals": genesis.principals.iter().map(first_principal).collect::<Vec<_>>(),
         "parameters": parameters,
+        "protocol": genesis.protocol_version,
+        "validators": genesis.validators.iter().map(|one| hex::encode(one.ed25519.0)).collect::<Vec<_>>(),
         "policies": [first_file()],
         "tree": tree(&first_rows(genesis).unwrap(), fixture.parent.state_root, &[]),
     }})
@@ -131,6 +133,14 @@ fn transactions(item: &Item, authors: &Authors) -> Vec<Value> {
             let action = action(signed.transaction().action.as_ref().unwrap(), authors);
             vec![json!({"governance": action, "signed": hex::encode(bytes.as_slice())})]
         }
+        Item::Report(bytes) => {
+            let LogReport { statement, author, .. } = decode_canonical(bytes.as_slice()).unwrap();
+            let report = json!({
+                "author": u16::from(author), "seq": statement.report_seq.get(),
+                "min": statement.supported.min, "max": statement.supported.max,
+            });
+            vec![json!({"report": report, "signed": hex::encode(bytes.as_slice())})]
+        }
         other => panic!("a trace cannot contain a {} item", other.kind().name()),
     }
 }
@@ -213,6 +223,9 @@ fn action(action: &Action, authors: &Authors) -> Value {
             "action": "set_reader", "tenant": change.tenant, "name": change.name, "revision": change.revision,
             "periods": change.periods.len(),
         }),
+        Action::Upgrade(upgrade) => {
+            json!({"action": "upgrade", "version": upgrade.version, "force": upgrade.force})
+        }
         other => panic!("no such action in a trace: {other:?}"),
     }
 }

@@ -263,7 +263,7 @@ fn removal_of_a_validator_deletes_only_its_own_report() {
     let removal = governance(chain.chain.id, 100, 1, validators(&[set[0].name.as_str()], &[]), &TWO);
     chain.block(NOW + 1, vec![removal]);
     let row = |index: usize| chain.row::<Reported>(&keys::by_validator(Space::Reported, &set[index]));
-    assert_eq!([row(0), row(1)], [None, Some(Reported { seq: 8, at_ms: NOW })]);
+    assert_eq!([row(0), row(1)].map(|row| row.map(|row| (row.seq, row.at_ms))), [None, Some((8, NOW))]);
 }
 
 #[test]

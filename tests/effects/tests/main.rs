@@ -30,6 +30,7 @@ mod site;
 mod subtrees;
 mod tenants;
 mod totality;
+mod upgrades;
 mod whatif;
 mod years;
 

@@ -60,7 +60,7 @@ pub fn committee(n: usize) -> Committee {
     let header = first_header();
     let set = validators(n);
     let root = EpochRoot { height: header.height, block: header.id() };
-    Committee::new(CHAIN, Epoch::ZERO, Scheme::Ed25519, set, root)
+    Committee::new(CHAIN, Epoch::ZERO, Scheme::Ed25519, set, root, cybermesh_proto::PROTOCOL_VERSION)
 }
 
 /// Returns the placeholder decision hash of the root.

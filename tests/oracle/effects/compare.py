@@ -66,13 +66,17 @@ class Comparison:
         if "governance" in item:
             self._govern(where, trace.take(item, "governance", dict), found, now)
             return
+        if "report" in item:
+            _agree(where, trace.report(self.state.versions, trace.take(item, "report", dict), now), found)
+            self.outcomes[found] += 1
+            return
         expected = self.state.apply(trace.read_event(item), now)
         _agree(where, expected, found)
         self.events += 1
         self.outcomes[found] += 1
 
     def _govern(self, where: str, action, found: str, now: int) -> None:
-        """Decides the outcome of a change of rights, the fleet, a policy or a reader. Other actions have the trace's outcome."""
+        """Decides the outcome of a change of rights, the fleet, a policy, a reader or the version. Others have the trace's outcome."""
         if action.get("action") in trace.RIGHTS_ACTIONS and found not in UNCHECKED:
             _agree(where, trace.change_rights(self.state.rights, action, now) or GOVERNED, found)
             self.outcomes[found] += 1
@@ -84,6 +88,10 @@ class Comparison:
             self.outcomes[found] += 1
         elif action.get("action") == "set_reader" and found not in UNCHECKED:
             _agree(where, trace.change_reader(self.state, action) or GOVERNED, found)
+            self.outcomes[found] += 1
+        elif action.get("action") == "upgrade" and found not in UNCHECKED:
+            refused = self.state.versions.upgrade(trace.take(action, "version", int), trace.take(action, "force", bool))
+            _agree(where, refused or GOVERNED, found)
             self.outcomes[found] += 1
         elif found == GOVERNED:
             trace.govern(self.state, action)

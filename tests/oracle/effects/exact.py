@@ -1,4 +1,4 @@
-"""The exact rows about rules, proposals, activity, usage, paths, tickets and agents (`docs/reference/state.md`)."""
+"""The exact rows about rules, proposals, activity, usage, paths, tickets, agents and reports (`docs/reference/state.md`)."""
 
 from hashlib import sha256
 
@@ -11,8 +11,9 @@ from .rules import REQUESTED, SCORE, row_key
 from .silence import REACHABILITY
 
 RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = 11, 12, 29, 31, 32, 33, 34, 35, 36
-ACTIVITY, USAGE, PROPOSALS, REVIEW = 39, 40, 41, 42
+ACTIVITY, USAGE, PROPOSALS, REVIEW, REPORTED = 39, 40, 41, 42, 21
 SPACES = RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK, ACTIVITY, USAGE, PROPOSALS, REVIEW
+SPACES += (REPORTED,)
 # The kit's CBOR has no booleans.
 BOOLEANS = {False: b"\xf4", True: b"\xf5"}
 
@@ -33,6 +34,7 @@ def exact_rows(state) -> dict:
         peer = path, agent.key_list.kid(), agent.key_list.key(ED25519), agent.attributes
         rows[_key(PEERS, f"{tenant_of(path)}/{agent.ticket.hex()}", path.encode())] = cbor.encode(peer)
         rows[_key(AGENTS, tenant_of(path), path.encode())] = cbor.encode([peer, *_status(agent)])
+    rows |= {_key(REPORTED, "*", key): cbor.encode(row) for key, row in state.versions.reported.items()}
     clock = fleet.silence
     for at_ms, path in clock.queue():
         rows[_key(AGENT_DUE, "*", at_ms.to_bytes(8, "big") + path.encode())] = cbor.encode([at_ms, path])

@@ -23,6 +23,7 @@ from .scores import HALVINGS, Contribution, Subject
 from .silence import earliest
 from .subjects import SCORED, normalize
 from .verdicts import VERDICTS, apply_verdict
+from .versions import Versions
 from .window import Windows
 
 RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Suspend.v1", "Rule.Lift.v1", "Rule.Approve.v1")
@@ -65,7 +66,7 @@ class Event:
 class State:
     """The state of the effects."""
 
-    def __init__(self, parameters: dict, protected, keys, principals=(), chain=bytes(32), policies=()):
+    def __init__(self, parameters: dict, protected, keys, principals=(), chain=bytes(32), policies=(), versions=()):
         self.chain, self.height = chain, 0
         self.parameters = dict(parameters)
         self.protection = Protection(protected)
@@ -77,6 +78,7 @@ class State:
         self.rights = Rights(principals)
         self.fleet = Fleet(self)
         self.readers = Readers()
+        self.versions = Versions(*versions)
         # The scores by (scope, kind, value).
         self.subjects = {}
         self.conduct = {}

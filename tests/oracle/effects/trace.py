@@ -71,7 +71,7 @@ def take_list(plain, name: str, kind) -> list:
 
 
 def read_genesis(plain):
-    """Returns the parameters, protected subjects, keys, principals, chain id and policy files of a genesis."""
+    """Returns the parameters, protected subjects, keys, principals, chain id, policy files and versions of a genesis."""
     parameters = take(plain, "parameters", dict)
     check_all(parameters)
     protected = [
@@ -79,7 +79,9 @@ def read_genesis(plain):
     ]
     keys = [read_key(one) for one in take_list(plain, "keys", dict)]
     principals = [(take(one, "name", str), *_grants_and_keys(one)) for one in take_list(plain, "principals", dict)]
-    return parameters, protected, keys, principals, take_bytes(plain, "chain", 32), take_list(plain, "policies", str)
+    validators = [take_bytes({"validators": one}, "validators", 32) for one in take(plain, "validators", list)]
+    chain, policies = take_bytes(plain, "chain", 32), take_list(plain, "policies", str)
+    return parameters, protected, keys, principals, chain, policies, (take(plain, "protocol", int), validators)
 
 
 def _grants_and_keys(plain):
@@ -170,6 +172,12 @@ def change_reader(state, plain):
     """Applies `set_reader`, and returns its refusal, or None."""
     kinds = {"tenant": str, "name": str, "revision": int, "periods": int}
     return state.readers.set(*(take(plain, name, kind) for name, kind in kinds.items()), state.tenants())
+
+
+def report(versions, plain, now: int) -> str:
+    """Applies a log report, and returns its outcome."""
+    author, seq, oldest, newest = (take(plain, name, int) for name in ("author", "seq", "min", "max"))
+    return versions.report(author, seq, (oldest, newest), now)
 
 
 def _role(plain) -> Role:

@@ -34,7 +34,7 @@ def genesis() -> dict:
     protected = [{"kind": "user", "value": "root"}]
     principals = [{"name": "cert:client", "grants": [GRANT], "api_keys": []}]
     content = {"protected": protected, "keys": keys, "principals": principals, "parameters": dict(DEFAULTS)}
-    content |= {"chain": CHAIN.hex(), "policies": []}
+    content |= {"chain": CHAIN.hex(), "policies": [], "protocol": 17, "validators": []}
     tree = tree_line(Tree(), exact_rows(State(*trace.read_genesis(content))), 0)
     return {"genesis": {"network": "lab", "tree": tree} | content}
 

@@ -57,6 +57,8 @@ pub const TARGETS: [(Fault, &str, &str); Fault::ALL.len()] = [
     (Fault::ResultsComparedByHeight, "hidden-qc", "no-halt-without-cause"),
     (Fault::DecidedNotAttestedAfterTimeout, "due-slow-executor", "every-applied-height-is-attested"),
     (Fault::AttestationNotShown, "crash-random", "attestations-are-shown"),
+    (Fault::PledgeIgnored, "bad-build-three", "certificates-have-one-history"),
+    (Fault::OnlyChangedAttestationSkipped, "bad-build-three", "certificates-have-one-history"),
     (Fault::TimersDoNotLookAgain, "single-events", "timeouts-have-a-reason"),
     (Fault::PayloadUnbounded, "byz-stuffer", "payload-is-bounded"),
     (Fault::SystemItemsBehindEvents, "flood", "system-items-have-their-own-batches"),
@@ -75,6 +77,7 @@ pub const TARGETS: [(Fault, &str, &str); Fault::ALL.len()] = [
     (Fault::SeqUsedAgain, "twins-drawn", "effects-happen-once"),
     (Fault::PartlyUsedBundleSkipped, "bundles", "no-event-is-lost"),
     (Fault::BundlesOfBatchUnverified, "byz-bundle-forger", "bundles-stay-whole"),
+    (Fault::RuleFromBuild, "upgrade-rolling", "honest-results-are-not-contradicted"),
 ];
 
 /// The result of the search for one planted fault.

@@ -115,7 +115,7 @@ impl Row {
         self.reached.iter_mut().zip(other.reached).for_each(|(sum, count)| *sum += count);
     }
 
-    /// Formats the hit counts of R1 to R17 as table cells.
+    /// Formats the hit counts of R1 to R18 as table cells.
     #[must_use]
     pub fn rules(&self) -> String {
         self.reached.iter().skip(1).map(|count| format!("{:>7}", short(*count))).collect()

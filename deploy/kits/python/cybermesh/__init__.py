@@ -19,7 +19,7 @@ from .keyring import KeySet
 from .readers import Reader
 from .receipt import VerifiedReceipt, verify_receipt
 from .records import GAP, NEXT, REFUSED, Leaf, RecordResult
-from .refusal import Refusal
+from .refusal import TOO_NEW, Refusal
 from .seqs import Seqs
 from .streams import follow_stream
 
@@ -27,6 +27,7 @@ __all__ = [
     "GAP",
     "NEXT",
     "REFUSED",
+    "TOO_NEW",
     "EpochMemory",
     "KeySet",
     "Leaf",

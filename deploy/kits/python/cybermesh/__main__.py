@@ -1,7 +1,7 @@
 """The command line. Each command prints one line for each problem found, then one line with the result.
 
-The exit code is 0 on success, 1 for an input or output error, 2 for wrong usage and 6 if verification fails. A
-failed verification prints the code of the refusal.
+The exit code is 0 on success, 1 for an input or output error, 2 for wrong usage, 6 if verification fails, and 7 if
+the input is too new for the kit. A failed verification prints the code of the refusal.
 """
 
 import argparse
@@ -19,10 +19,10 @@ from .key_file import open_key_file, read_passphrase, read_public_file
 from .limits import BUNDLE_BYTES_MAX, GENESIS_BYTES_MAX, RECEIPT_BYTES_MAX
 from .readers import Reader
 from .receipt import VerifiedReceipt, verify_receipt
-from .refusal import Refusal
+from .refusal import TOO_NEW, Refusal, check_not_too_new
 from .saved import check_segments
 
-OK, ERROR, NOT_VERIFIED = 0, 1, 6
+OK, ERROR, NOT_VERIFIED, NEEDS_UPGRADE = 0, 1, 6, 7
 
 
 def main(arguments=None) -> int:
@@ -90,13 +90,22 @@ def _segments(paths):
             yield [files.enter_context(open(path, "rb")) for path in group]
 
 
+def _refused(refusal: Refusal) -> int:
+    verdict, code = ("too new", NEEDS_UPGRADE) if refusal.code == TOO_NEW else ("not verified", NOT_VERIFIED)
+    print(f"{verdict}: {refusal}")
+    return code
+
+
 def _verify_records(options) -> int:
     genesis = _read(options.genesis_file, GENESIS_BYTES_MAX)
     try:
         report = check_segments(genesis, options.genesis, _segments(options.files), options.topic, options.part)
+        if report.findings:
+            check_not_too_new(report.protocol)
+            if all(one.refusal.code == TOO_NEW for one in report.findings):
+                raise report.findings[0].refusal
     except Refusal as refusal:
-        print(f"not verified: {refusal}")
-        return NOT_VERIFIED
+        return _refused(refusal)
     for one in report.findings:
         where = "missing" if one.offset is None else f"offset {one.offset}"
         record = "" if one.number is None else f", record {one.number}"
@@ -122,8 +131,7 @@ def _verify_receipt(options) -> int:
     try:
         verified = verify_receipt(data, options.genesis, memory, producer)
     except Refusal as refusal:
-        print(f"not verified: {refusal}")
-        return NOT_VERIFIED
+        return _refused(refusal)
     if options.memory:
         _replace(options.memory, verified.memory.encoded())
     print(_describe(verified))
@@ -165,8 +173,7 @@ def _verify_event(options) -> int:
         events = _decode_events(data)
         events[0].seal.verify(key_list)
     except Refusal as refusal:
-        print(f"not verified: {refusal}")
-        return NOT_VERIFIED
+        return _refused(refusal)
     for signed in events:
         hops = len(signed.event.custody)
         custody = f"; {hops} custody hops not checked" if hops else ""

@@ -4,8 +4,8 @@
 all nested certificates. The second pass verifies the signatures. A certificate has exactly q signers, so its cost is
 known in advance.
 
-The refusal codes are `chain.other`, `epoch.other`, `validator.unknown`, `certificate.*`, `signature.length`,
-`signature.invalid`, `decision.*`, `epoch_change.*`, `validator_set.*` and `key.*`.
+The refusal codes are `chain.other`, `epoch.other`, `protocol.too_new`, `validator.unknown`, `certificate.*`,
+`signature.length`, `signature.invalid`, `decision.*`, `epoch_change.*`, `validator_set.*` and `key.*`.
 """
 
 from . import ed25519, mldsa
@@ -24,12 +24,12 @@ from .consensus import (
 from .keys import ML_DSA_65, SCHEME_BYTES, SCHEME_HYBRID
 from .payload import Batch, Proposal
 from .peers import RecoveryReport, Evidence, OwnStatements
-from .refusal import ensure
+from .refusal import check_not_too_new, ensure
 from .statements import Signed
 
 
 class Committee:
-    """The validators of one epoch of a chain, with their signature scheme and the epoch's root block."""
+    """The validators of one epoch of a chain, with their signature scheme and the epoch's root block and protocol version."""
 
     def __init__(
         self,
@@ -39,9 +39,10 @@ class Committee:
         validators: ValidatorSet,
         root_height: int,
         root_block: bytes,
+        protocol: int,
     ):
         self.chain, self.epoch, self.scheme = chain, epoch, scheme
-        self.validators = validators
+        self.validators, self.protocol = validators, protocol
         self.root_height, self.root_block = root_height, root_block
 
     def quorum(self) -> int:
@@ -54,8 +55,9 @@ class Committee:
         return self.validators.content[index]
 
     def check_epoch(self, epoch: int) -> None:
-        """Refuses a message of another epoch."""
+        """Refuses a message of another epoch, and every message of an epoch that is too new."""
         ensure(epoch == self.epoch, "epoch.other", f"expected epoch {self.epoch}, got {epoch}")
+        check_not_too_new(self.protocol)
 
     def check_chain_and_epoch(self, chain: bytes, epoch: int) -> None:
         """Refuses a message of another chain or epoch before any key is looked up."""
@@ -100,6 +102,7 @@ def check_decision(certificate: DecisionCertificate, decision: Decision, committ
     ensure(same, "certificate.decision", "the certificate is of another decision")
     named = decision.validator_set_hash == committee.validators.hash()
     ensure(named, "decision.validator_set", "the decision names another validator set")
+    ensure(decision.protocol_version == committee.protocol, "decision.protocol", "the decision names another protocol version")
     check(certificate, committee)
 
 
@@ -107,7 +110,9 @@ def follow(epoch_change: EpochChange, old: Committee) -> Committee:
     """Checks an epoch change with the keys of the epoch that ends, and returns the committee of the next one."""
     check(epoch_change, old)
     last = epoch_change.decision
-    return Committee(old.chain, following(old.epoch), old.scheme, epoch_change.next, last.height, last.block)
+    return Committee(
+        old.chain, following(old.epoch), old.scheme, epoch_change.next, last.height, last.block, last.next_protocol_version
+    )
 
 
 def _rule(rules: dict, message):

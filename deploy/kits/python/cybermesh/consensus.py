@@ -21,7 +21,7 @@ from .limits import (
     VALIDATORS_MIN,
 )
 from .refusal import ensure
-from .schema import HASH, INDEX, NUMBER, U16, U32, Bits, Fixed, ListOf, Maybe, Record, Text, Newtype, ascending
+from .schema import HASH, INDEX, NUMBER, U16, U32, Bits, Fixed, ListOf, Maybe, Record, Text, Newtype, Versioned, ascending
 from .statements import SIGNATURE, AttestationStatement, SignedTimeout, TimeoutStatement, VoteStatement
 
 # A validator name must be safe to print in tables, metrics and the cosigner lines of checkpoints.
@@ -184,10 +184,10 @@ class Outbox(Record):
     FIELDS = {"count": NUMBER, "root": HASH, "heads_hash": HASH, "previous": HASH}
 
 
-class Decision(Record):
+class Decision(Versioned):
     """The result of executing one decided block."""
 
-    NAME, BYTES_MAX, VERSION = "decision", DECISION_BYTES_MAX, 1
+    NAME, BYTES_MAX, VERSION = "decision", DECISION_BYTES_MAX, 2
     FIELDS = {
         "version": U16,
         "chain": HASH,
@@ -205,14 +205,15 @@ class Decision(Record):
         "validator_set_hash": HASH,
         "next_validator_set_hash": HASH,
         "protocol_version": U32,
+        "next_protocol_version": U32,
     }
 
     def check_shape(self) -> None:
         ensure(self.version == self.VERSION, "wire.version", f"decision version {self.version}")
 
     def ends_epoch(self) -> bool:
-        """Returns whether the decision names a different validator set and thus ends its epoch."""
-        return self.validator_set_hash != self.next_validator_set_hash
+        """Returns whether the decision names another validator set or protocol version, and thus ends its epoch."""
+        return (self.validator_set_hash, self.protocol_version) != (self.next_validator_set_hash, self.next_protocol_version)
 
     def hash(self) -> bytes:
         """Returns the hash that validators attest and that the history log contains."""

@@ -9,7 +9,7 @@ from .certificates import Committee, follow
 from .consensus import Decision
 from .genesis import Genesis
 from .limits import EPOCH_CHANGES_MAX, KIB
-from .refusal import Refusal, ensure
+from .refusal import Refusal, check_not_too_new, ensure
 from .schema import HASH, NUMBER, U16, ListOf, Record, ascending, decode_canonical
 
 
@@ -80,6 +80,10 @@ class KnownEpochs:
         known = epoch < len(self.committees)
         ensure(known, "receipt.epoch_unknown", f"no epoch change leads to epoch {epoch}")
         return self.committees[epoch]
+
+    def check_not_too_new(self) -> None:
+        """Refuses to go on if the epoch changes prove that the chain has activated a newer protocol version."""
+        check_not_too_new(self.committees[-1].protocol)
 
     def check_within(self, decision: Decision) -> None:
         """Refuses a decision outside the heights of its epoch, or one that contradicts the epoch's end."""

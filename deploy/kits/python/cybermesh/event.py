@@ -43,7 +43,7 @@ class Seal:
         known = self.producer == key_list.kid()
         ensure(known, "authn.deny.unknown_key", "the event's producer has other keys")
         signed, keys = {half.algorithm for half in self.halves}, set(key_list.algorithms())
-        required = keys if demand == ALL_KEYS else keys & {ED25519}
+        required = keys & {ED25519} if demand == ED25519_ALONE else keys
         ensure(required <= signed, "authn.deny.half_missing", "a required signature is missing")
         ensure(signed <= keys, "authn.deny.algorithm", "signed with an algorithm without registered key")
         # Every event needs an Ed25519 signature, even if the key list has no Ed25519 key.

@@ -1,7 +1,7 @@
 """The genesis, whose hash is the verifier's only trust anchor.
 
-`open_genesis` compares the hash before it parses the bytes. The refusal codes are `wire.too_large`, `genesis.other`
-and `wire.*`, followed by the content checks `genesis.field`, `validator_set.*`, `genesis.administrators`,
+`open_genesis` compares the hash before it parses the bytes. The refusal codes are `wire.too_large`, `genesis.other`,
+`wire.*` and `protocol.too_new`, followed by the content checks `genesis.field`, `validator_set.*`, `genesis.administrators`,
 `genesis.registry`, `genesis.principals`, `key.*`, `genesis.limits` and `genesis.topics`.
 """
 
@@ -32,7 +32,7 @@ from .limits import (
     VALUE_BYTES_MAX,
 )
 from .payload import Header
-from .refusal import ensure
+from .refusal import check_not_too_new, ensure
 from .schema import (
     HASH,
     NUMBER,
@@ -44,6 +44,7 @@ from .schema import (
     Maybe,
     Record,
     Text,
+    Versioned,
     ascending,
     decode_canonical,
 )
@@ -171,7 +172,7 @@ class RegisteredKey(Record):
         self.key_list.check_for_registration()
 
 
-class Genesis(Record):
+class Genesis(Versioned):
     """The genesis of a chain."""
 
     NAME, BYTES_MAX, VERSION = "genesis", GENESIS_BYTES_MAX, 1
@@ -221,10 +222,11 @@ class Genesis(Record):
     def committee(self) -> Committee:
         """The committee of epoch 0."""
         first = self.first_header()
-        return Committee(first.chain, 0, self.scheme, self.validators, first.height, first.id())
+        return Committee(first.chain, 0, self.scheme, self.validators, first.height, first.id(), self.protocol_version)
 
     def check(self) -> None:
         """Checks every rule."""
+        check_not_too_new(self.protocol_version)
         ensure(bool(self.network), "genesis.field", "a network without a name")
         ensure(self.time_us <= TIME_US_MAX, "genesis.field", "the genesis time is after the year 2255")
         ensure(self.protocol_version > 0, "genesis.field", "protocol version 0")

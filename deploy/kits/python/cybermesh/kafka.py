@@ -201,20 +201,21 @@ class SignedProducer:
             while end > low and not found:
                 begin = max(low, end - step)
                 reader.assign([self.client.TopicPartition(self.topic, partition, begin)])
-                found = self._newest_own(_up_to(reader, end))
+                found = self._newest_own(_up_to(reader, end), partition)
                 end, step = begin, 2 * step
             return found
         finally:
             reader.close()
 
-    def _newest_own(self, values) -> int:
-        """Returns the highest number with a valid signature, because any writer of the topic can forge numbers."""
+    def _newest_own(self, values, stream: int) -> int:
+        """Returns the stream's highest signed number. Any writer of the topic can forge numbers, and copy other streams."""
         claimed = []
         for value in values:
             try:
                 claimed.append(Bundle.decode(value).events[-1])
             except Refusal:
                 continue
+        claimed = [signed for signed in claimed if signed.event.stream == stream]
         for signed in sorted(claimed, key=lambda one: one.event.seq, reverse=True):
             try:
                 signed.seal.verify(self.keys.key_list)
@@ -279,7 +280,8 @@ def follow(
 
     The first list covers all existing records, so the caller never acts on a partial history. Each later list has
     the new records and may be empty. Repeats are left out. A GAP means that records are missing or that their proofs
-    have expired.
+    have expired. Once an epoch change proves that the chain is too new for the kit, the first record that the kit
+    cannot verify raises the `Refusal` `protocol.too_new`.
     """
     return follow_records(settings, RecordVerifier(genesis, chain, topics))
 
@@ -343,13 +345,15 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
             paused = full
             if are_reached(targets) and not records.waits_below(targets):
                 announced = gaps.lacking(announced)
-                if not announced or targeted - began >= LATE_S:
+                if not gaps.too_new and (not announced or targeted - began >= LATE_S):
                     found += gaps.missing(announced, targets)
                     announced, began, passes = gaps.announced(), time.monotonic(), passes + 1
                 targeted, targets = time.monotonic(), ends(announced)
             if passes >= 2:
                 yield found
                 found = []
+            if gaps.too_new:
+                raise gaps.too_new
     finally:
         reader.close()
         watcher.close()
@@ -362,12 +366,23 @@ class _Gaps:
         self.records = records
         # The highest number of each partition that the caller has received, as a record or as a gap.
         self.reported = {}
+        # The refusal that ends the consumer after a proven upgrade.
+        self.too_new = None
 
     def poll(self) -> list:
         """Returns the available results, excluding commits, epochs and repeats."""
         begun = {partition_id for partition_id in self.records.streams if self.records.last(partition_id) is not None}
-        reads = (read for read in self.records.poll() if read.partition_id not in (COMMITS, EPOCHS))
-        return [self._mark(read, begun) for read in reads if read.status != REPEATED]
+        found = []
+        for read in self.records.poll():
+            try:
+                if read.status == REFUSED:
+                    self.records.known.check_not_too_new()
+            except Refusal as refusal:
+                self.too_new = refusal
+                continue
+            if read.partition_id not in (COMMITS, EPOCHS) and read.status != REPEATED:
+                found.append(self._mark(read, begun))
+        return found
 
     def _mark(self, read: RecordResult, begun: set) -> RecordResult:
         """Marks a record as a GAP if its predecessors or all commits records have expired."""

@@ -3,6 +3,9 @@
 KIB = 1024
 MIB = 1024 * KIB
 
+# The newest protocol version that the kit can verify.
+PROTOCOL_VERSION = 17
+
 VALIDATORS_MIN = 4
 VALIDATORS_MAX = 128
 HYBRID_VALIDATORS_MAX = 31

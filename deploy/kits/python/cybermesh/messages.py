@@ -245,6 +245,8 @@ SET_READER = Message(
     Field(4, "periods", MESSAGE, READER_PERIOD, repeated=True),
 )
 
+UPGRADE = Message("Upgrade", Field(1, "version", UINT32), Field(2, "force", BOOL))
+
 GOVERNANCE_TRANSACTION = Message(
     "GovernanceTransaction",
     Field(1, "chain", BYTES),
@@ -265,6 +267,7 @@ GOVERNANCE_TRANSACTION = Message(
     Field(21, "remove_agent", MESSAGE, REMOVE_AGENT, choice="action"),
     Field(22, "set_policy", MESSAGE, SET_POLICY, choice="action"),
     Field(23, "set_reader", MESSAGE, SET_READER, choice="action"),
+    Field(24, "upgrade", MESSAGE, UPGRADE, choice="action"),
 )
 
 SIGNED_GOVERNANCE = Message(

@@ -48,6 +48,8 @@ OUTCOMES = {
     54: "governance.role_limit",
     55: "governance.policy",
     56: "governance.reader",
+    57: "governance.upgrade_old",
+    58: "governance.upgrade_unsupported",
     60: "redrive.applied",
     61: "redrive.proof",
     62: "redrive.repeated",

@@ -153,7 +153,6 @@ class Evidence(Newtype):
             1: _pair(SignedProposal),
             2: _pair(Vote),
             3: _pair(SignedTimeout),
-            4: _pair(Attestation),
             5: _pair(SignedBatchHeader),
         }
     )

@@ -19,6 +19,9 @@ from .state import StateProof, check_state
 
 # An idle chain decides every 10 s. A state that is older than 60 s could show a key that has been replaced.
 REFRESH_S, AGE_S_MAX = 10, 60
+# A node that needs more than 2 s holds up `send`, so the next refresh asks another one.
+SLOW_S = 2
+DAY_MS = 86_400_000
 READERS_SPACE = b"\x2b"
 
 
@@ -61,13 +64,18 @@ class Reader:
 
     def _key(self, event, now_s: float) -> bytes | None:
         periods = self._row.periods if now_s - self._decided_s <= AGE_S_MAX else []
+        # An attacker may choose the event's time, which must not select a destroyed key or one of the far future.
+        periods = [(begin, end, key) for begin, end, key in periods if begin - DAY_MS <= now_s * 1000 < end + DAY_MS]
         keys = (key for ms in (event.created_at_ms, now_s * 1000) for begin, end, key in periods if begin <= ms < end)
         return next(keys, None)
 
     def _refresh(self, now_s: float) -> None:
         for _ in range(len(self._nodes)):
             try:
+                began_s = time.monotonic()
                 self._fetch(self._nodes[0], now_s)
+                if time.monotonic() - began_s > SLOW_S:
+                    self._nodes.rotate(-1)
                 break
             except BAD_ANSWER as error:
                 self._failure = f"{self._nodes[0].address}: {error}"

@@ -7,7 +7,7 @@ If `verify_receipt` accepts a receipt, a quorum of that chain decided the item, 
 keys. Cheap checks come first: size, encoding, genesis hash, outcome, Merkle paths, conflicts with the memory, and
 epoch heights. Signatures are verified with each epoch change and at the end.
 
-A refusal has a `receipt.*` code or the code of the invalid part.
+A refusal has a `receipt.*` code or the code of the invalid part. `protocol.too_new` says only that the kit cannot tell.
 """
 
 from dataclasses import dataclass
@@ -23,8 +23,8 @@ from .keys import KeyList
 from .limits import GENESIS_BYTES_MAX, EPOCH_CHANGES_MAX, PROOF_STEPS_MAX, RECEIPT_BYTES_MAX
 from .outcomes import OUTCOMES
 from .payload import EVENT, KINDS, TxLeaf
-from .refusal import Refusal, ensure
-from .schema import HASH, U16, Blob, ListOf, Record, Tagged, decode_canonical
+from .refusal import Refusal, check_not_too_new, ensure
+from .schema import HASH, U16, Blob, ListOf, Record, Tagged, Versioned, decode_canonical
 from .trees import as_code
 
 PATH = ListOf(HASH, PROOF_STEPS_MAX)
@@ -49,7 +49,7 @@ def check_decision_proof(decision_proof) -> None:
     decision_proof.check_shape()
 
 
-class Receipt(Record):
+class Receipt(Versioned):
     """A receipt file. The decision is proven by its own certificate (1) or through a newer decision (2)."""
 
     NAME, BYTES_MAX, VERSION = "receipt", RECEIPT_BYTES_MAX, 1
@@ -107,16 +107,14 @@ def verify_receipt(
     receipt = decode_canonical(Receipt, data)
     genesis = open_genesis(receipt.genesis, chain)
     leaf, decision = receipt.leaf, receipt.decision
-    ensure(leaf.outcome in OUTCOMES, "receipt.outcome", f"outcome number {leaf.outcome}")
-    as_code(
-        "receipt.transaction",
-        trees.verify_inclusion,
-        leaf.hash(),
-        leaf.index,
-        decision.tx.size,
-        receipt.path,
-        decision.tx.root,
-    )
+    try:
+        ensure(leaf.outcome in OUTCOMES, "receipt.outcome", f"outcome number {leaf.outcome}")
+        tx = decision.tx
+        as_code("receipt.transaction", trees.verify_inclusion, leaf.hash(), leaf.index, tx.size, receipt.path, tx.root)
+    except Refusal:
+        # A newer version may have outcomes and events that the kit cannot read.
+        check_not_too_new(decision.protocol_version)
+        raise
     certified = _certified(receipt, chain)
     known = KnownEpochs(genesis, receipt.epoch_changes, memory)
     top = _prove(decision, certified, known)

@@ -10,7 +10,8 @@ A buffered record is refused as `record.unproven` only after `mark_pending` and 
 the caller waits for late proofs, and then reads commits and epochs to their ends. The caller should pause a partition
 while `has_capacity` is false.
 
-The refusal codes are `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certificate.*` and `receipt.*`.
+The refusal codes are `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certificate.*`, `receipt.*` and
+`protocol.too_new`. Any record can claim that it is too new; only `known.check_not_too_new` proves an upgrade.
 """
 
 from collections import deque
@@ -168,6 +169,8 @@ class RecordVerifier:
                     found = self._prove(partition_id, value)
                     if found is None and stage != "expired":
                         break
+                    if found is None:
+                        self.known.check_not_too_new()
                     ensure(found is not None, "record.unproven", "no commits or epochs record proves the record")
                 except Refusal as refusal:
                     stream.waiting.popleft()

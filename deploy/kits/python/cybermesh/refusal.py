@@ -3,6 +3,11 @@
 `proto/codes.toml` defines the codes. Notes may change, so programs must not compare them.
 """
 
+from .limits import PROTOCOL_VERSION
+
+# The input needs a newer kit, so it is neither verified nor refuted.
+TOO_NEW = "protocol.too_new"
+
 
 class Refusal(Exception):
     """The input is invalid. A refusal never indicates a fault of the kit.
@@ -21,3 +26,8 @@ def ensure(condition: bool, code: str, note: str) -> None:
     """Raises a `Refusal` if the condition is false."""
     if not condition:
         raise Refusal(code, note)
+
+
+def check_not_too_new(version: int) -> None:
+    """Refuses a protocol version above the kit's."""
+    ensure(version <= PROTOCOL_VERSION, TOO_NEW, f"protocol version {version} is too new; upgrade this kit")

@@ -24,7 +24,7 @@ from .messages import POLICY_RULE, SUBJECT
 from .nodes import BAD_ANSWER, PAUSE_S, TRIES, Node, from_base64, proven_decision
 from .protobuf import decode
 from .records import GAP, NEXT, REFUSED, RecordVerifier
-from .refusal import ensure
+from .refusal import TOO_NEW, Refusal, ensure
 from .schema import HASH, NUMBER, U8, U16, U32, Blob, ListOf, Maybe, Record, Row, Text, decode_canonical
 from .state import EntryProof, StateProof, SubtreeList, check_state
 from .winner import prefixes
@@ -90,8 +90,25 @@ def follow_rules(
     `ssl.SSLContext`, and `token` is an API key or a JWT. With a `scope`, such as `acme` or `acme/edge/fra-7`, the list
     has only the rules that bind it. Without one, the client needs the permission to read the rules of every tenant.
     The list includes the kill switches, which `winner.ranked` applies.
+
+    If the chain becomes too new for the kit, the function logs an error every minute, and yields the last known rules
+    once a second. Without known rules, it raises the `Refusal` `protocol.too_new`.
     """
-    records = RecordVerifier(genesis, chain, [POLICY])
+    rules = None
+    try:
+        for rules in _follow_rules(settings, RecordVerifier(genesis, chain, [POLICY]), nodes, tls, token, scope):
+            yield rules
+    except Refusal as refusal:
+        if refusal.code != TOO_NEW or rules is None:
+            raise
+        for second in itertools.count():
+            if second % 60 == 0:
+                log.error("keeping the last rules: %s", refusal)
+            yield list(rules)
+            time.sleep(PAUSE_S)
+
+
+def _follow_rules(settings: dict, records: RecordVerifier, nodes: list, tls, token, scope: str | None):
     rules, must_load = (None, True) if nodes else ({}, False)
     for reads in follow_records(settings, records, TAIL if nodes else None):
         # The first load covers everything that was read before it.

@@ -53,6 +53,8 @@ class Report:
     unchecked: dict
     # The number of further copies of proven records.
     repeated: int
+    # The protocol version of the newest proven epoch.
+    protocol: int
 
     def status(self) -> str:
         """Returns the overall result, which is the weakest status that applies."""
@@ -234,4 +236,5 @@ class _SavedCheck:
         self.findings.sort(key=lambda one: topics.index(one.partition_id[0]) if one.partition_id[0] in topics else 2)
         unchecked = dict(sorted(self.unchecked.items()))
         retired = self.signers if self.signers is not None and self.records.known.has_ended(self.signers) else None
-        return Report(self.findings[:FINDINGS_MAX], self.proven, self.height, retired, unchecked, self.repeated)
+        protocol = self.records.known.committees[-1].protocol
+        return Report(self.findings[:FINDINGS_MAX], self.proven, self.height, retired, unchecked, self.repeated, protocol)

@@ -9,7 +9,7 @@ back. A message is a `Record` (a positional array) or a `Newtype` (a named list 
 
 from . import cbor
 from .limits import NUMBER_MAX
-from .refusal import Refusal, ensure
+from .refusal import TOO_NEW, Refusal, ensure
 
 
 def malformed(note: str) -> Refusal:
@@ -205,6 +205,19 @@ class Record(Wire):
     @classmethod
     def to_cbor(cls, value):
         return [kind.to_cbor(getattr(value, name)) for name, kind in cls.FIELDS.items()]
+
+
+class Versioned(Record):
+    """A record whose first field is its format version. A newer format is too new, whatever fields follow."""
+
+    VERSION = 0
+
+    @classmethod
+    def from_cbor(cls, plain):
+        if isinstance(plain, list) and plain:
+            version = U16.from_cbor(plain[0])
+            ensure(version <= cls.VERSION, TOO_NEW, f"{cls.NAME} format {version} is too new; upgrade this kit")
+        return super().from_cbor(plain)
 
 
 class Newtype(Wire):

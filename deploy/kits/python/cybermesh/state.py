@@ -16,7 +16,7 @@ from .consensus import Decision
 from .hashes import ZERO, sha256
 from .limits import SCOPE_BYTES_MAX, STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX
 from .refusal import ensure
-from .schema import HASH, NUMBER, U16, U64, Blob, ListOf, Maybe, Record
+from .schema import HASH, NUMBER, U16, U64, Blob, ListOf, Maybe, Record, Versioned
 
 EMPTY = b"SPARSE_MERKLE_PLACEHOLDER_HASH__"
 KEY_BITS = 256
@@ -74,7 +74,7 @@ class EntryProof(Record):
         return (self.entry.root, self.entry.rows) if self.entry else (EMPTY, 0)
 
 
-class StateProof(Record):
+class StateProof(Versioned):
     """A proof of a key's value, or of its absence (`None`) with the neighbouring leaf on its path, if any."""
 
     NAME, VERSION = "state proof", 2

@@ -8,13 +8,13 @@ branch that overlaps the range: empty, leaf or inner node.
 
 from .limits import STATE_PROOF_STEPS_MAX, STATE_RANGE_LEAVES_MAX, STATE_RANGE_SHAPE_MAX
 from .refusal import Refusal, ensure
-from .schema import HASH, NUMBER, U16, Blob, ListOf, Record
+from .schema import HASH, NUMBER, U16, Blob, ListOf, Versioned
 from .state import EMPTY, KEY_BITS, StateLeaf, inner_hash, leaf_hash
 
 NOTHING, LEAF, HALVES = 0, 1, 2
 
 
-class StateRange(Record):
+class StateRange(Versioned):
     """All leaves with `first <= hashed key <= last`, and the hashes needed to compute the root."""
 
     NAME, VERSION = "state range", 1

@@ -7,7 +7,7 @@ statement type that allows equivocation defines its slot and the content that mu
 from . import hashes
 from .keys import SCHEME_BYTES
 from .refusal import ensure
-from .schema import HASH, INDEX, NUMBER, Blob, Record, Row
+from .schema import HASH, INDEX, NUMBER, U32, Blob, Record, Row
 
 # A validator's signature is Ed25519, followed by ML-DSA-65 on a hybrid chain.
 SIGNATURE = Blob(max(SCHEME_BYTES.values()))
@@ -114,7 +114,7 @@ class AttestationStatement(Statement):
     """The decision that a validator computed for the block of one view."""
 
     NAME, SIGNED_NAME = "attestation statement", "attestation"
-    DOMAIN, SLOT = hashes.ATTESTATION, "view"
+    DOMAIN = hashes.ATTESTATION
     FIELDS = {"chain": HASH, "epoch": NUMBER, "view": NUMBER, "height": NUMBER, "decision": HASH}
 
 
@@ -135,11 +135,11 @@ class RecoveryReportStatement(Statement):
 
 
 class LogReportStatement(Statement):
-    """A validator's report of the size and the root of its own audit log."""
+    """A validator's report of the size and the root of its own audit log, and of its oldest and newest protocol version."""
 
     NAME, SIGNED_NAME = "log report statement", "log report"
     DOMAIN = hashes.LOG_REPORT
-    FIELDS = {"chain": HASH, "epoch": NUMBER, "report_seq": NUMBER, "audit_log": Row(NUMBER, HASH)}
+    FIELDS = {"chain": HASH, "epoch": NUMBER, "report_seq": NUMBER, "audit_log": Row(NUMBER, HASH), "supported": Row(U32, U32)}
 
 
 class Signed(Record):

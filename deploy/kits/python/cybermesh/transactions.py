@@ -230,6 +230,8 @@ def _governance_rules(transaction):
         yield "mode", transaction.set_policy.mode in POLICY_MODES
     elif transaction.set_reader is not None:
         yield from _reader_rules(transaction.set_reader)
+    elif transaction.upgrade is not None:
+        yield "version", transaction.upgrade.version > 0
     else:
         yield "action", False
 

@@ -181,7 +181,6 @@ fn evidence_row(decision: &Decision, contents: &Contents, record: EvidenceRecord
             Evidence::Proposals(pair) => ("proposals", Some(pair.first.statement.view)),
             Evidence::Votes(pair) => ("votes", Some(pair.first.statement.view)),
             Evidence::Timeouts(pair) => ("timeouts", Some(pair.first.statement.view)),
-            Evidence::Attestations(pair) => ("attestations", Some(pair.first.statement.view)),
             Evidence::Batches(_) => ("batches", None),
         };
         row.r#type = format!("equivocation.{kind}");

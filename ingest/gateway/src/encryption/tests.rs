@@ -203,6 +203,46 @@ fn time_of_the_event_selects_only_a_near_key_and_no_time_refuses_a_record() {
 }
 
 #[test]
+fn forged_arrival_and_time_select_no_distant_key() {
+    let (mut process, mapping, now) = (Process::new(9), parse(EVENT).unwrap(), now_ms());
+    let periods = ReaderKeys::generate(now - DAY_MS * 41 / 2, 1, 30).unwrap().periods();
+    process.readers.get_mut("soc").unwrap().periods.clone_from(&periods);
+    for (day, selected) in [(0, 20), (12, 20), (14, 14), (21, 21), (23, 20)] {
+        let time_ms = periods[day].from_ms + DAY_MS / 2;
+        let record = Record { time_ms, ..record(json!({ "user": "a", "time": time_ms })) };
+        let event = process.event(&mapping, &record);
+        assert_eq!(process.event(&mapping, &record), event);
+        assert_eq!(event.encryption.unwrap().recipient, periods[selected].recipient().as_bytes(), "{day}");
+    }
+}
+
+#[test]
+fn misspelt_reader_is_told_the_others() {
+    let mut process = Process::new(9);
+    process.encryptor.reader = Some("sco".into());
+    let refusal = process.encryptor.keys(&process.readers, &[]).err().unwrap().because.unwrap();
+    assert!(refusal.note.ends_with("the reader sco; the tenant's readers are soc"), "{refusal}");
+}
+
+#[test]
+fn record_without_the_path_of_its_person_is_refused_unless_the_path_is_optional() {
+    let mapping = |path: &str| parse(&format!("person = '${{record{path}}}'\n{EVENT}")).unwrap();
+    let ann = record(json!({ "user": "ann", "other": null, "more": { "a": ["ann"] } }));
+    let note = mapping(".usr").events(&ann).unwrap_err().note;
+    assert!(note.starts_with("`person` finds no ${record.usr}") && !note.contains("ann"), "{note}");
+    for (path, name, warns) in
+        [(".other", None, false), (".?usr", None, true), (r#".?more[?"a"][?0]"#, Some("ann"), false)]
+    {
+        let mapping = mapping(path);
+        assert_eq!(mapping.events(&ann).unwrap()[0].name(), name, "{path}");
+        assert_eq!(mapping.person_warning().is_some(), warns, "{path}");
+    }
+    let wazuh = parse("preset = 'wazuh'\nperson = true").unwrap();
+    let alert = json!({ "rule": { "level": 5 }, "agent": { "name": "web" } });
+    assert_eq!((wazuh.events(&record(alert)).unwrap().len(), wazuh.person_warning()), (1, None));
+}
+
+#[test]
 fn largest_record_fits_after_its_encryption() {
     let (process, mapping) =
         (Process::new(9), parse(&format!("person = '${{record.user}}'\n{EVENT}")).unwrap());

@@ -39,7 +39,7 @@ pub struct StreamState {
     pub(super) event_bytes_max: usize,
     /// The policy rules that deny events of this key.
     pub deny_rules: Arc<DenyRules>,
-    /// The readers that [`KeySigner::readers`] names, as far as the tenant has them.
+    /// The readers that [`KeySigner::readers`] names. If the tenant lacks one of them, its other readers too.
     pub readers: Arc<BTreeMap<String, Reader>>,
     /// The size at which no bundle exceeds a whole quota of the tenant. A larger one could lock the producer out for
     /// many periods.
@@ -146,6 +146,14 @@ pub(super) async fn read_state(
     for name in reader_names {
         let (_, reader) = read_row::<Reader>(client, keys::reader(&tenant, name), height).await?;
         readers.extend(reader.map(|reader| (name.clone(), reader)));
+    }
+    // The other readers serve only the message about a misspelt name, so a failure does not matter.
+    if reader_names.iter().any(|name| !readers.contains_key(name))
+        && let Ok(list) = client.subtree(&keys::subtree(Space::Readers, &tenant), height).await
+    {
+        let all = list.rows.iter().filter_map(|(key, value)| decode::<Reader>(key, value).ok());
+        let others = all.filter(|reader| !reader_names.contains(&reader.name));
+        readers.extend(others.map(|reader| (reader.name.clone(), reader)));
     }
     let policies = InForce::new(policies);
     let deny_rules = Arc::new(DenyRules::new(&policies, key.subject.as_str(), &terms));

@@ -247,6 +247,9 @@ impl MempoolTask {
     }
 
     fn sign(&self, draft: &BatchDraft, number: BatchSeq) -> Input {
+        if self.shared.needed_protocol.get().is_some() {
+            return Input::Signed { batch: None, refused: Vec::new() };
+        }
         let now = clock::monotonic();
         for item in &draft.items {
             let waited = seconds_between(self.machine.admitted_at(item.id()).unwrap_or(now), now);

@@ -39,7 +39,8 @@ fn refused_submission_is_answered_and_counted() {
     let mut task = start(&node);
     let first = node.shared.committees.current().unwrap();
     let others = set_of(&cluster::members("new", 4));
-    let next = Committee::new(first.chain, first.epoch.next(), first.scheme, others, first.root);
+    let next =
+        Committee::new(first.chain, first.epoch.next(), first.scheme, others, first.root, first.protocol);
     task.step(Input::EpochStarted(Arc::new(next)));
     let (answer, mut answered) = oneshot::channel();
     task.handle(MempoolMsg::Admit(vec![(event(&node), answer)], oneshot::channel().0));

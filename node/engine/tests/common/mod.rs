@@ -205,6 +205,13 @@ impl Cluster {
         self.lost[index].store(true, Ordering::Release);
     }
 
+    /// Opens the stores of a stopped node.
+    pub fn stores(&self, index: usize) -> (StateStore, PayloadStore) {
+        let (home, owner) = (self.home(index), self.owner(index));
+        let state = StateStore::open(&home.join("state"), &owner, &memory()).unwrap();
+        (state, PayloadStore::open(&home.join("payload"), &owner, &memory()).unwrap())
+    }
+
     /// Returns whether a node is still recovering from a lost store.
     pub fn is_recovering(&self, index: usize) -> bool {
         self.lost[index].load(Ordering::Acquire)

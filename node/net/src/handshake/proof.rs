@@ -5,7 +5,7 @@
 //! then read, so neither side closes the connection with unread data:
 //!
 //! ```text
-//! greeting   version u8 = 2 ‖ chain 32
+//! greeting   version u8 = 3 ‖ chain 32 ‖ oldest protocol u32 ‖ newest protocol u32 ‖ build 32
 //! proof      code u16 ‖ length u16 ‖ signature       code 0: continue; any other: refused, length 0
 //! result     code u16                                code 0: accepted
 //! ```
@@ -23,15 +23,16 @@ use cybermesh_keys::{Fast, Signer, validator_signature};
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::keys::{MlDsa, Scheme, SignatureCheck as _};
 use cybermesh_proto::pae::pae;
+use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ChainId, Code, Digest};
 
-use crate::Member;
+use crate::{Member, Program};
 
 /// The version of the handshake format.
-const VERSION: u8 = 2;
-/// The length of a greeting.
-pub(super) const GREETING_BYTES: usize = 33;
+const VERSION: u8 = 3;
+/// The length of a greeting. The name of the build fills its last 32 bytes, padded with zeros.
+pub(super) const GREETING_BYTES: usize = 73;
 /// The length of a hybrid signature. A longer signature is refused before it is read.
 pub(super) const SIGNATURE_MAX: usize = Scheme::Hybrid.signature_bytes();
 /// The length of an Ed25519 signature.
@@ -54,14 +55,23 @@ impl Side {
 }
 
 /// Encodes the first message of each side.
-pub(super) fn greeting(chain: ChainId) -> Vec<u8> {
-    [&[VERSION], chain.0.as_bytes().as_slice()].concat()
+pub(super) fn greeting(chain: ChainId, Program { build, supported }: &Program) -> Vec<u8> {
+    let (min, max) = (supported.min.to_be_bytes(), supported.max.to_be_bytes());
+    let parts: [&[u8]; 5] = [&[VERSION], chain.0.as_bytes(), &min, &max, build.as_bytes()];
+    let mut bytes = parts.concat();
+    bytes.resize(GREETING_BYTES, 0);
+    bytes
 }
 
-/// Returns the chain that a greeting names, or `None` if the greeting has another version.
-pub(super) fn parse_greeting(bytes: &[u8; GREETING_BYTES]) -> Option<ChainId> {
-    let (version, chain) = bytes.split_first()?;
-    (*version == VERSION).then_some(ChainId(Digest::new(chain.try_into().ok()?)))
+/// Returns the chain and the program that a greeting names, or `None` if the greeting has another version.
+pub(super) fn parse_greeting(bytes: &[u8; GREETING_BYTES]) -> Option<(ChainId, Program)> {
+    let (chain, rest) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
+    let (min, rest) = rest.split_first_chunk()?;
+    let (max, build) = rest.split_first_chunk()?;
+    let supported = Supported { min: u32::from_be_bytes(*min), max: u32::from_be_bytes(*max) };
+    // The name reaches terminals, so it keeps only printable characters.
+    let build = build.iter().filter(|byte| byte.is_ascii_graphic()).map(|byte| char::from(*byte)).collect();
+    Some((ChainId(Digest::new(*chain)), Program { build, supported }))
 }
 
 /// The statement that one side signs and the other side verifies.
@@ -121,10 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn greeting_of_another_version_is_refused() {
+    fn greeting_names_a_short_printable_build_and_is_refused_in_another_version() {
         let chain = ChainId(Digest::new([7; 32]));
-        let mut bytes: [u8; GREETING_BYTES] = greeting(chain).try_into().unwrap();
-        assert_eq!(parse_greeting(&bytes), Some(chain));
+        let program = |build| Program { build, supported: Supported { min: 17, max: 19 } };
+        let hostile = program(format!("\x1b\n{}", "x".repeat(40)));
+        let mut bytes: [u8; GREETING_BYTES] = greeting(chain, &hostile).try_into().unwrap();
+        assert_eq!(parse_greeting(&bytes), Some((chain, program("x".repeat(30)))));
         bytes[0] = VERSION - 1;
         assert_eq!(parse_greeting(&bytes), None);
     }

@@ -47,6 +47,8 @@ impl Lane {
 
 /// The reader allocates 64 KiB before the body arrives, and doubles the buffer each time it is full.
 const AHEAD_MAX: usize = 64 * 1024;
+/// A message of an unknown kind may have 16 MiB, which is more than any known kind.
+const UNKNOWN_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
 /// A frame header that no honest peer writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -68,16 +70,24 @@ pub(super) enum FrameError {
     Broken(#[from] io::Error),
 }
 
-/// Reads the next message. This function is not cancel safe: a partial read loses the frame boundary.
+/// Reads the next message. If the peer's program `is_newer`, a message of an unknown kind is discarded without a buffer,
+/// and gives `None`. This function is not cancel safe: a partial read loses the frame boundary.
 pub(super) async fn read<S: AsyncRead + Unpin>(
     stream: &mut S,
     lane: Lane,
-) -> Result<(Kind, Vec<u8>), FrameError> {
+    is_newer: bool,
+) -> Result<Option<(Kind, Vec<u8>)>, FrameError> {
     let mut head = [0; 5];
     stream.read_exact(&mut head).await?;
     let [number, length @ ..] = head;
     let length = u32::from_be_bytes(length);
-    let kind = Kind::from_number(number).ok_or(Violation::Kind(number))?;
+    let Some(kind) = Kind::from_number(number) else {
+        if !is_newer || length > UNKNOWN_BYTES_MAX {
+            return Err(Violation::Kind(number).into());
+        }
+        futures::io::copy(stream.take(length.into()), &mut futures::io::sink()).await?;
+        return Ok(None);
+    };
     if Lane::of(kind) != lane {
         return Err(Violation::Lane(kind).into());
     }
@@ -91,7 +101,7 @@ pub(super) async fn read<S: AsyncRead + Unpin>(
         bytes.resize(wanted.min(received + received.max(AHEAD_MAX)), 0);
         stream.read_exact(bytes.split_at_mut(received).1).await?;
     }
-    Ok((kind, bytes))
+    Ok(Some((kind, bytes)))
 }
 
 /// Writes a message. The caller must flush the stream.
@@ -125,7 +135,7 @@ mod tests {
 
     fn refused(number: u8, length: u32, lane: Lane) -> Violation {
         let head = [&[number], length.to_be_bytes().as_slice()].concat();
-        match block_on(read(&mut Head(Cursor::new(head)), lane)) {
+        match block_on(read(&mut Head(Cursor::new(head)), lane, false)) {
             Err(FrameError::Violation(violation)) => violation,
             other => panic!("{other:?}"),
         }
@@ -153,9 +163,16 @@ mod tests {
         block_on(write(&mut wire, Kind::Vote, b"aye")).unwrap();
         let wire = wire.into_inner();
         assert_eq!(wire, [&[Kind::Vote as u8, 0, 0, 0, 3], b"aye".as_slice()].concat());
-        let read_back = block_on(read(&mut Cursor::new(wire.clone()), Lane::Small)).unwrap();
-        assert_eq!(read_back, (Kind::Vote, b"aye".to_vec()));
-        let torn = block_on(read(&mut Cursor::new(&wire[..7]), Lane::Small));
+        let read_back = block_on(read(&mut Cursor::new(wire.clone()), Lane::Small, false)).unwrap();
+        assert_eq!(read_back, Some((Kind::Vote, b"aye".to_vec())));
+        let torn = block_on(read(&mut Cursor::new(&wire[..7]), Lane::Small, false));
         assert!(matches!(torn, Err(FrameError::Broken(_))));
+    }
+
+    #[test]
+    fn unknown_kind_of_a_newer_peer_is_bounded_too() {
+        let head = [&[200], (UNKNOWN_BYTES_MAX + 1).to_be_bytes().as_slice()].concat();
+        let refused = block_on(read(&mut Head(Cursor::new(head)), Lane::Small, true));
+        assert!(matches!(refused, Err(FrameError::Violation(Violation::Kind(200)))));
     }
 }

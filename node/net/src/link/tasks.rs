@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_proto::network::Peer;
 use futures::AsyncWriteExt as _;
@@ -9,6 +10,7 @@ use futures::io::{BufReader, BufWriter};
 use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, Stream};
 use tokio::sync::oneshot;
+use tokio::time::{MissedTickBehavior, interval};
 
 use super::frame::{self, FrameError};
 use super::{Lane, Violation};
@@ -18,6 +20,8 @@ use crate::send_queue::SendQueue;
 
 /// A buffer of 32 KiB coalesces small messages. Larger messages bypass the buffer.
 const BUFFER: usize = 32 * 1024;
+/// A stream takes one message of an unknown kind in 10 ms, because no full channel slows a flood of them.
+const UNKNOWN_EVERY: Duration = Duration::from_millis(10);
 
 /// Identifies a stream by peer, connection and lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,6 +89,8 @@ async fn write_all(
 pub(crate) struct Reader {
     pub key: StreamKey,
     pub number: Peer,
+    /// Whether the peer supports a newer protocol version than this node.
+    pub is_newer: bool,
     pub stream: Stream,
     pub sender: EventSender,
     pub metrics: Metrics,
@@ -92,11 +98,14 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) async fn run(self) -> StreamEnd {
-        let Self { key, number, stream, sender, metrics } = self;
+        let Self { key, number, is_newer, stream, sender, metrics } = self;
         let mut stream = BufReader::with_capacity(BUFFER, stream);
+        let mut unknown = interval(UNKNOWN_EVERY);
+        unknown.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            match frame::read(&mut stream, key.lane).await {
-                Ok((kind, bytes)) => {
+            match frame::read(&mut stream, key.lane, is_newer).await {
+                Ok(None) => _ = unknown.tick().await,
+                Ok(Some((kind, bytes))) => {
                     metrics.received(kind, bytes.len());
                     if sender.put(key.lane, number, kind, bytes).await.is_err() {
                         return StreamEnd::Broken(key);

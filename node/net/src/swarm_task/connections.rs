@@ -139,7 +139,9 @@ impl SwarmTask {
                 let number = link.number;
                 let sender = self.sender.clone();
                 let metrics = self.metrics.clone();
-                let reader = Reader { key, number, stream, sender, metrics };
+                let program = self.allowlist.program(&peer);
+                let is_newer = program.is_some_and(|program| program.supported.max > self.protocol_max);
+                let reader = Reader { key, number, is_newer, stream, sender, metrics };
                 self.tasks.spawn(async move { TaskResult::Stream(reader.run().await) });
             }
             HandlerEvent::Refused => {

@@ -167,7 +167,10 @@ impl Authorizer {
                 let route = request.extensions().get::<MatchedPath>();
                 let entry =
                     route.and_then(|route| needs::of_route(request.method().as_str(), route.as_str()));
-                (entry, uri.path().to_owned())
+                // The value of a row may be a person's name.
+                let without_value =
+                    route.map(MatchedPath::as_str).filter(|route| route.ends_with("{*value}"));
+                (entry, without_value.unwrap_or(uri.path()).to_owned())
             }
         }
     }

@@ -16,6 +16,7 @@ use super::reads::{ClientView, Cost, ReadPool};
 use super::visibility::Audience;
 use crate::access::Rights;
 use crate::chain::{CertifiedView, ReadError, decode_stored, path_bytes};
+use crate::program::PROGRAM;
 
 /// A reply contains at most 100 items of a block.
 const ITEMS_MAX: usize = 100;
@@ -75,6 +76,11 @@ impl CertifiedView {
             oldest_items: self.engine.state.oldest_journal().get(),
             highest_qc: status.highest_qc.map(qc_summary),
             decided_qc: status.decided_qc.map(qc_summary),
+            build: PROGRAM.build.clone(),
+            protocol: status.protocol,
+            protocol_min: PROGRAM.supported.min,
+            protocol_max: PROGRAM.supported.max,
+            abstains: status.abstains.map_or(0, Height::get),
         }
     }
 

@@ -4,14 +4,16 @@
 use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cybermesh_api::status;
-use cybermesh_engine::{EngineHandle, Submitter};
+use cybermesh_engine::{EngineHandle, NodeState, Submitter};
 use cybermesh_executor::tree::Tree;
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::StateError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::admitted::RecentlyAdmitted;
@@ -26,6 +28,8 @@ pub(super) const READS_MAX: usize = 16;
 /// At most 2 reads rebuild a block's Merkle tree at once. Each rebuild takes tens of milliseconds and loads
 /// the whole block.
 const TREES_MAX: usize = 2;
+/// A read waits 5 s for the first certificate of a new chain, which comes about a second after the node is ready.
+const FIRST_CERTIFICATE: Duration = Duration::from_secs(5);
 
 /// The cost class of a read, which selects its concurrency limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -161,6 +165,7 @@ impl ReadPool {
         cost: Cost,
         read: impl FnOnce(&ClientView) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
+        self.await_first_certificate().await;
         let permit = self.permit(cost).await?;
         // The check follows the view, so the rights are never older than the data.
         let chain = self.view();
@@ -187,6 +192,19 @@ impl ReadPool {
             read(&view)
         });
         done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
+    }
+
+    /// Delays a read between the first start of consensus and the chain's first certificate.
+    async fn await_first_certificate(&self) {
+        let is_voting = {
+            let status = self.engine.status.borrow();
+            status.state == NodeState::Ready && status.highest_qc.is_some()
+        };
+        if is_voting {
+            let mut certified = self.engine.certified.clone();
+            // Without a certificate, the read itself gives the refusal.
+            drop(timeout(FIRST_CERTIFICATE, certified.wait_for(|head| head.height > Height::ZERO)).await);
+        }
     }
 
     /// Waits until a read may run, and refuses it on a halted node.
@@ -250,6 +268,7 @@ impl ReadPool {
                 | StateError::Damaged { .. }
                 | StateError::Mismatch { .. }
                 | StateError::Format { .. }
+                | StateError::TooNew { .. }
                 | StateError::Tree(_) => {
                     let refusal = Refusal::new(Code::NodeHalted, "a store is damaged");
                     self.fatal_error.send_if_modified(|fatal_error| {

@@ -2,6 +2,7 @@
 //! leaves out the rows that the client may not see, and its `next` key never names such a row.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use cybermesh_api::pb;
 use cybermesh_executor::rows::keys::Bounds;
@@ -11,6 +12,7 @@ use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::view::View as _;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
+use cybermesh_proto::reader::is_pseudonym;
 use cybermesh_proto::scope::{is_scope, tenant_of};
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::state_proof::{scope_of, subtree_of};
@@ -187,14 +189,24 @@ pub(super) fn describe(key: &[u8]) -> String {
     let Some(space) = Space::of(key) else { return "no space".into() };
     let key = key.get(..STATE_KEY_BYTES_MAX).unwrap_or(key);
     let name = match space {
-        Space::Subjects | Space::Rules | Space::Roles | Space::Principals | Space::Tenants => {
-            printable(keys::name_of(key))
+        Space::Subjects | Space::Rules => {
+            let mut parts = keys::name_of(key).split(|byte| *byte == 0).map(printable);
+            format!("{} {}", parts.next().unwrap_or_default(), nameless(&parts.next().unwrap_or_default()))
         }
+        Space::Roles | Space::Principals | Space::Tenants => printable(keys::name_of(key)),
         Space::Scopes | Space::Agents | Space::Peers | Space::Readers => printable(keys::name_of(key)),
         _ => hex::encode(keys::name_of(key)),
     };
     let scope = printable(scope_of(key).unwrap_or_default().as_bytes());
     format!("{space:?} {scope} {name}").trim_end().to_owned()
+}
+
+/// Returns `?` in the place of a searched value that could be a person's name, because no erasure reaches the audit log.
+/// An address, a prefix and a pseudonym stay.
+pub(super) fn nameless(value: &str) -> &str {
+    let address =
+        value.trim_end_matches(|next: char| next.is_ascii_digit()).strip_suffix('/').unwrap_or(value);
+    if value.is_empty() || is_pseudonym(value) || address.parse::<IpAddr>().is_ok() { value } else { "?" }
 }
 
 fn printable(bytes: &[u8]) -> String {

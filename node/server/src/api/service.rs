@@ -102,8 +102,8 @@ impl pb::node_server::Node for Service {
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
         let halted = self.reads.engine.status.borrow().refusal().is_some();
-        // A halted or removed node reports its status without reading the stores.
-        let status = if halted {
+        // A halted or removed node reports its status without reading the stores. So does a node that has no proof yet.
+        let status = if halted || self.reads.engine.certified.borrow().height.get() == 0 {
             self.reads.local_status()
         } else {
             self.reads.run(&extension(&request)?, Cost::Rows, |view| view.status()).await?
@@ -292,6 +292,9 @@ fn link_reply(link: LinkState) -> pb::Link {
         remote: link.remote,
         since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
         round_trip_us: u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX),
+        protocol_min: link.program.as_ref().map_or(0, |program| program.supported.min),
+        protocol_max: link.program.as_ref().map_or(0, |program| program.supported.max),
+        build: link.program.map(|program| program.build).unwrap_or_default(),
     }
 }
 

@@ -1,4 +1,6 @@
 //! Reports the size and the root of the audit log to the chain, once a minute if the log has grown.
+//!
+//! A report also names the protocol versions of this program. If the chain knows another range, the node reports at once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,8 +9,9 @@ use cybermesh_engine::{EngineHandle, NodeState};
 use cybermesh_executor::log_report::LOG_REPORT_INTERVAL_MIN_MS;
 use cybermesh_executor::rows::{EpochRow, Reported, Space, keys, read};
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_proto::consensus::{LogReportStatement, LogState};
+use cybermesh_proto::consensus::{Decision, LogReportStatement, LogState};
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::{Count, Height, ValidatorIndex};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -48,9 +51,9 @@ struct Schedule {
 impl Schedule {
     const FIRST: Self = Self { reported: Count::ZERO, attempt: None, pause: RETRY_INTERVAL };
 
-    fn is_due(&self, now: Instant, height: Height, size: Count) -> bool {
+    fn is_due(&self, now: Instant, height: Height, size: Count, is_new_range: bool) -> bool {
         // Without a new block, a repeated report would only wait beside the first one.
-        size != self.reported
+        (size != self.reported || is_new_range)
             && self.attempt.is_none_or(|(at, known)| now.duration_since(at) >= self.pause && known < height)
     }
 
@@ -96,27 +99,43 @@ impl Reporter {
             }
             return Ok(());
         }
-        let log = *self.synced.borrow();
-        let (now, height) = (Instant::now(), view.certified.height);
-        if !self.schedule.is_due(now, height, log.size)
-            || self.engine.status.borrow().state != NodeState::Ready
-        {
+        let status = self.engine.status.borrow().clone();
+        if !status.has_caught_up || status.refusal().is_some() {
             return Ok(());
         }
-        let Some((statement, author)) = self.statement(&view, log)? else { return Ok(()) };
-        self.schedule.on_attempt(now, height);
+        let Some((decision, author, last)) = self.last_report(&view)? else { return Ok(()) };
+        let (log, supported) = (*self.synced.borrow(), Supported::by_this_program());
+        let is_new_range = last.supported != supported;
+        let is_early = decision.time_us.get() / 1000 < last.at_ms.saturating_add(LOG_REPORT_INTERVAL_MIN_MS);
+        let now = Instant::now();
+        // A new range must not wait, because administrators may be about to activate a version on the old one's word.
+        let may_report = is_new_range || (!is_early && status.state == NodeState::Ready);
+        if !may_report || !self.schedule.is_due(now, decision.height, log.size, is_new_range) {
+            return Ok(());
+        }
+        let statement = LogReportStatement {
+            chain: self.engine.genesis.chain(),
+            epoch: decision.epoch,
+            report_seq: next_seq(last.seq),
+            audit_log: log,
+            supported,
+        };
+        self.schedule.on_attempt(now, decision.height);
         let report = PendingReport::submit(&self.engine, statement, author, &self.keys)?;
-        self.pending = report.map(|report| (report, log.size));
+        // The chain takes only the range from an early report.
+        let size = if is_early { self.schedule.reported } else { log.size };
+        self.pending = report.map(|report| (report, size));
         Ok(())
     }
 
-    /// Returns the report with this node's index, or `None` if the chain would refuse a report of this node now.
-    fn statement(
+    /// Returns the newest decision, this node's index and its last applied report. The result is `None` unless the node
+    /// is a validator of that decision's epoch, and the epoch goes on.
+    fn last_report(
         &self,
         view: &CertifiedView,
-        log: LogState,
-    ) -> Result<Option<(LogReportStatement, ValidatorIndex)>, ReadError> {
-        let Some(decision) = self.engine.state.decision(view.certified.height)? else { return Ok(None) };
+    ) -> Result<Option<(Decision, ValidatorIndex, Reported)>, ReadError> {
+        let decision = self.engine.state.decision(view.certified.height)?;
+        let Some(decision) = decision.filter(|decision| !decision.ends_epoch()) else { return Ok(None) };
         let state = self.engine.state.at(decision.height)?;
         let Some(EpochRow { set, .. }) = read::<EpochRow>(&state, &keys::epoch(decision.epoch))? else {
             return Ok(None);
@@ -125,17 +144,7 @@ impl Reporter {
         let position = set.iter().position(|member| Some(member.ed25519.0.as_slice()) == own_key);
         let Some(author) = position.and_then(ValidatorIndex::new) else { return Ok(None) };
         let key = keys::by_validator(Space::Reported, set.get(author)?);
-        let last = read::<Reported>(&state, &key)?.unwrap_or_default();
-        if decision.time_us.get() / 1000 < last.at_ms.saturating_add(LOG_REPORT_INTERVAL_MIN_MS) {
-            return Ok(None);
-        }
-        let statement = LogReportStatement {
-            chain: self.engine.genesis.chain(),
-            epoch: decision.epoch,
-            report_seq: next_seq(last.seq),
-            audit_log: log,
-        };
-        Ok(Some((statement, author)))
+        Ok(Some((decision, author, read::<Reported>(&state, &key)?.unwrap_or_default())))
     }
 }
 
@@ -147,10 +156,16 @@ mod tests {
     fn report_is_due_once_a_minute_if_the_log_has_grown() {
         let start = Instant::now();
         let is_due = |schedule: &Schedule, seconds, height, size| {
-            schedule.is_due(start + Duration::from_secs(seconds), Height::new(height), Count::new(size))
+            schedule.is_due(
+                start + Duration::from_secs(seconds),
+                Height::new(height),
+                Count::new(size),
+                false,
+            )
         };
         let mut schedule = Schedule::FIRST;
         assert!(!is_due(&schedule, 0, 1, 0), "the log is empty");
+        assert!(schedule.is_due(start, Height::new(1), Count::ZERO, true), "the chain lacks the range");
         assert!(is_due(&schedule, 0, 1, 5));
 
         schedule.on_attempt(start, Height::new(1));

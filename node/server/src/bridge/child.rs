@@ -27,6 +27,8 @@ use tonic::transport::Server;
 use super::state::BridgeState;
 use crate::home::inode;
 
+/// The only variables that the child gets. The second one selects the protocol versions of a debug build.
+const INHERITED: [&str; 2] = ["LD_LIBRARY_PATH", "CYBERMESH_TEST_PROTOCOL_MAX"];
 /// The pause before a restart doubles from 100 ms to 10 s, so a broker that crashes each child costs little.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -117,7 +119,7 @@ impl Supervisor {
             .arg0("cybermesh")
             .args(["bridge", "--child", "--log", &self.log_level])
             .env_clear()
-            .envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"))
+            .envs(std::env::vars_os().filter(|(name, _)| INHERITED.iter().any(|kept| name == kept)))
             // Ctrl-C reaches only the node, which then stops the child.
             .process_group(0)
             .stdin(socket)

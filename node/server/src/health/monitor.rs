@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use cybermesh_engine::{NodeState, Status};
+use cybermesh_engine::Status;
 use cybermesh_net::{PeerRole, PeerState};
 use cybermesh_service::time::now_ms;
 use prometheus::proto::MetricFamily;
@@ -91,17 +91,14 @@ impl Monitor {
     pub(crate) fn health(&self, status: &Status, peers: Vec<PeerState>) -> Health {
         let measured = self.lock();
         let mut results = vec![checks::node(status)];
-        // A halted node has closed its links itself.
-        if !matches!(status.state, NodeState::Halted(_)) {
-            // A peer without an address, such as an observer, has to dial this node. A removed validator is not missed.
-            let mut links: Vec<_> = peers
-                .into_iter()
-                .filter(|peer| peer.address.is_some() && peer.role != PeerRole::Removed)
-                .map(checks::link)
-                .collect();
-            links.sort_by(|a, b| a.name.cmp(&b.name));
-            results.extend(links);
-        }
+        // A peer without an address, such as an observer, has to dial this node. A removed validator is not missed.
+        let mut links: Vec<_> = peers
+            .into_iter()
+            .filter(|peer| peer.address.is_some() && peer.role != PeerRole::Removed)
+            .map(checks::link)
+            .collect();
+        links.sort_by(|a, b| a.name.cmp(&b.name));
+        results.extend(links);
         results.extend(measured.home.iter().cloned());
         results.extend(measured.kafka.check());
         results.extend(measured.tracker.checks.iter().cloned());

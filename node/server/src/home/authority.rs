@@ -19,8 +19,8 @@ use cybermesh_service::SetupError;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::tls::TlsSettings;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, PublicKeyData as _,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKey, PublicKeyData,
 };
 use rustls::pki_types::ServerName;
 use x509_parser::pem::parse_x509_pem;
@@ -28,7 +28,7 @@ use zeroize::Zeroizing;
 
 use super::layout::{self, Readers};
 use super::make::in_new_folder;
-use super::plan::KeyProtection;
+use super::plan::{KeyProtection, NodePlan};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// A client certificate begins a minute before it is made, to tolerate clocks that are behind. The tolerance is
@@ -39,12 +39,12 @@ const AUTHORITY_DAYS: u32 = 3650;
 /// An issued certificate is valid for 2 years, because some systems refuse more than 825 days.
 const ISSUED_DAYS: u32 = 730;
 /// A PEM file may have 64 KiB, enough for any key or certificate chain.
-const PEM_BYTES_MAX: usize = 64 * 1024;
+pub(super) const PEM_BYTES_MAX: usize = 64 * 1024;
 
 /// An authority that can issue certificates.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    certificate: String,
+    pub(super) certificate: String,
 }
 
 impl Authority {
@@ -66,6 +66,7 @@ impl Authority {
                 encrypt_block(key.serialized_der(), text).map_err(|error| SetupError::key(key_file, error))?
             }
         };
+        key_file.parent().map(layout::make_folder).transpose()?;
         layout::write_new(key_file, Zeroizing::new(private).as_bytes(), Readers::Owner)?;
         layout::write_new(&key_file.with_extension("crt"), certificate.as_bytes(), Readers::All)?;
         Ok(Self { issuer: Issuer::new(params, key), certificate })
@@ -128,14 +129,7 @@ impl Authority {
         hosts: &[String],
     ) -> Result<(), SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
-        let mut params = certificate_params(start, ISSUED_DAYS, name, hosts.to_vec())?;
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let client = ExtendedKeyUsagePurpose::ClientAuth;
-        let node = ExtendedKeyUsagePurpose::ServerAuth;
-        params.extended_key_usages = vec![if hosts.is_empty() { client } else { node }];
-        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?.pem();
+        let certificate = self.sign(start, &key, name, hosts)?;
         let files = TlsSettings::in_directory(folder);
         in_new_folder(folder, || {
             layout::write_new(&files.key, Zeroizing::new(key.serialize_pem()).as_bytes(), Readers::Owner)?;
@@ -143,6 +137,53 @@ impl Authority {
             layout::write_new(&files.authority, self.certificate.as_bytes(), Readers::All)
         })
     }
+
+    /// Returns a certificate for a key that stays on the node's machine.
+    pub(super) fn certify(&self, key: &PublicKey, node: &NodePlan) -> Result<String, SetupError> {
+        self.sign(ago(DAY), key, &node.name, &node.hosts())
+    }
+
+    fn sign(
+        &self,
+        start: Duration,
+        key: &impl PublicKeyData,
+        name: &str,
+        hosts: &[String],
+    ) -> Result<String, SetupError> {
+        let mut params = certificate_params(start, ISSUED_DAYS, name, hosts.to_vec())?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        let client = ExtendedKeyUsagePurpose::ClientAuth;
+        let node = ExtendedKeyUsagePurpose::ServerAuth;
+        params.extended_key_usages = vec![if hosts.is_empty() { client } else { node }];
+        Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem())
+    }
+}
+
+/// Returns a certificate request in the name of `owner`, signed by the key in a file. The function creates a missing key.
+pub(super) fn request(key_file: &Path, owner: &str) -> Result<String, SetupError> {
+    if !key_file.exists() {
+        key_file.parent().map(layout::make_folder).transpose()?;
+        let text = Zeroizing::new(KeyPair::generate().map_err(failed)?.serialize_pem());
+        layout::write_new(key_file, text.as_bytes(), Readers::Owner)?;
+    }
+    let key = KeyPair::from_pem(&Zeroizing::new(read_text(key_file)?)).map_err(failed)?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name = common_name(owner);
+    params.serialize_request(&key).and_then(|request| request.pem()).map_err(failed)
+}
+
+/// Returns the key of a request, if that key has signed the request in the name of `owner`.
+pub(super) fn requested_key(request: &str, owner: &str) -> Option<PublicKey> {
+    let request = CertificateSigningRequestParams::from_pem(request).ok()?;
+    (request.params.distinguished_name == common_name(owner)).then_some(request.public_key)
+}
+
+fn common_name(name: &str) -> DistinguishedName {
+    let mut distinguished = DistinguishedName::new();
+    distinguished.push(DnType::CommonName, name);
+    distinguished
 }
 
 /// Returns the Unix time that lies `duration` in the past. Certificates begin there, to tolerate clocks that are
@@ -163,8 +204,7 @@ fn certificate_params(
         return Err(SetupError::new(Code::ConfigField, format!("{wrong} is not a valid host"), note));
     }
     let mut params = CertificateParams::new(hosts).map_err(failed)?;
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, name);
+    params.distinguished_name = common_name(name);
     let start = rcgen::date_time_ymd(1970, 1, 1) + start;
     params.not_before = start;
     params.not_after = start + DAY * days;

@@ -1,4 +1,4 @@
-//! Creates a cluster: all keys, the genesis, and a home for each validator.
+//! Creates the genesis of a chain from public keys, and a whole cluster on one machine: all keys, and a home for each validator.
 //!
 //! ```text
 //!   FOLDER/genesis.cbor
@@ -13,15 +13,16 @@
 //!
 //! The genesis is validated before it is written to any home. A failure of [`make_cluster`] leaves no files behind.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use cybermesh_keys::{Fast, KeyRole, KeySet, Signer as _};
+use cybermesh_keys::{Fast, KeyRole, Signer as _};
 use cybermesh_proto::access::{ADMINISTRATOR, FirstPrincipal, Grant};
-use cybermesh_proto::consensus::ValidatorSet;
+use cybermesh_proto::consensus::{Validator, ValidatorSet};
 use cybermesh_proto::genesis::{
     AdministratorSet, Genesis, Limits, Protected, RegisteredKey, Role, TopicPartitions, TrustedGenesis,
 };
-use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::limits::{BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX};
 use cybermesh_proto::wire::{Fixed, List, Text, encode_canonical};
 use cybermesh_proto::{Code, Digest, TimeUs};
@@ -31,7 +32,7 @@ use cybermesh_service::time::now_us;
 use super::authority::Authority;
 use super::layout::{self, GENESIS, KEY, Readers, TLS};
 use super::make::{HomePlan, in_new_folder, new_keys, write_home};
-use super::plan::{Cluster, ClusterPlan, CreatedNode, FirstClient, NodePlan, ProducerPlan};
+use super::plan::{Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan};
 use crate::access::api_key;
 
 /// Above 64 validators the event size limit is halved, so that a block can contain one batch of each
@@ -39,8 +40,9 @@ use crate::access::api_key;
 const LARGE_SET: usize = 64;
 
 /// The CA key is stored with the administrator keys, because it also belongs offline.
-const AUTHORITY: &str = "administrators/ca.key";
-const CLIENT: &str = "client";
+pub const AUTHORITY: &str = "administrators/ca.key";
+/// The folder of the client certificate with all rights, in a cluster's folder.
+pub const CLIENT: &str = "client";
 /// The file in a cluster's folder with the API key of `key:client`. Commands use the key unless they name a credential.
 pub const CLIENT_TOKEN: &str = "client.token";
 /// The operator's key file in a cluster's folder.
@@ -61,20 +63,27 @@ pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Setup
         let (keys, _) = new_keys(&file, KeyRole::Validator, Algorithm::MlDsa44, &plan.protection)?;
         validators.push(keys.validator(&node.name).map_err(|error| SetupError::key(&file, error))?);
     }
-    let administrator = |number| (format!("administrators/admin-{number}.key"), KeyRole::Administrator);
-    let administrators = keys_of(folder, plan, (1..=plan.administrators.count).map(administrator))?;
-    let producer = |one: &ProducerPlan| {
-        check_file_name(&one.name)?;
-        Ok((format!("producers/{}.key", one.name), KeyRole::Producer))
-    };
-    let producers = plan.producers.iter().map(producer).collect::<Result<Vec<_>, SetupError>>()?;
-    let producers = keys_of(folder, plan, producers.into_iter())?;
-    let validators = ValidatorSet::new(validators).ok_or_else(|| invalid_genesis("too many validators"))?;
-    let principals = first_principals(folder, plan)?;
-    let genesis =
-        genesis(plan, validators, &administrators, &producers, operator(folder, plan)?, principals)?;
-    let refused = |refusal| SetupError { what: "the genesis would be invalid".into(), refusal };
-    let genesis = TrustedGenesis::from_local(genesis, &Fast).map_err(refused)?;
+    let mut founders = Founders { validators, administrators: Vec::new(), producers: Vec::new() };
+    let mut administrators = Vec::new();
+    for number in 1..=plan.administrators.count {
+        let file = folder.join(format!("administrators/admin-{number}.key"));
+        let keys = new_key_list(&file, KeyRole::Administrator, &plan.administrators_protection)?;
+        founders.administrators.push(keys);
+        administrators.push(file);
+    }
+    let mut producers = Vec::new();
+    for producer in &plan.producers {
+        check_file_name(&producer.name)?;
+        let file = folder.join(format!("producers/{}.key", producer.name));
+        let keys = new_key_list(&file, KeyRole::Producer, &plan.protection)?;
+        founders.producers.push((keys, producer.clone()));
+        producers.push(file);
+    }
+    if let Some(tenant) = &plan.operator_tenant {
+        let keys = new_key_list(&folder.join(OPERATOR_KEY), KeyRole::Producer, &plan.protection)?;
+        founders.producers.push((keys, ProducerPlan::operator(tenant)));
+    }
+    let (genesis, authority) = found_chain(folder, plan, founders)?;
     let bytes = encode_canonical(genesis.genesis());
     let peers: Vec<_> = plan.nodes.iter().map(|node| (node.name.clone(), node.address.clone())).collect();
     let mut settings = Vec::new();
@@ -87,73 +96,75 @@ pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Setup
         if let Some(bridge) = plan.bridges.get(index) {
             settings.push(("kafka.bridge_apart".to_owned(), format!("cert:{bridge}")));
         }
-        let home_plan =
-            HomePlan { genesis: &bytes, chain: genesis.chain(), node, peers: &peers, settings: &settings };
+        let chain = genesis.chain();
+        let home_plan = HomePlan {
+            genesis: &bytes,
+            chain,
+            node,
+            peers: &peers,
+            settings: &settings,
+            is_first_boot: true,
+        };
         write_home(&home(node), &home_plan, &plan.protection)?;
+        if let (Some(authority), true) = (&authority, node.serves_others()) {
+            authority.issue(&home(node).join(TLS), &node.name, &node.hosts())?;
+        }
     }
-    layout::write_new(&folder.join(GENESIS), &bytes, Readers::All)?;
-    let client = certify(folder, plan)?;
     let nodes = plan.nodes.iter().map(|node| CreatedNode { home: home(node), node: node.clone() }).collect();
-    let files = |keys: Vec<(PathBuf, KeySet)>| keys.into_iter().map(|(file, _)| file).collect();
-    let administrators = files(administrators);
-    let producers = files(producers);
-    Ok(Cluster { genesis, nodes, administrators, producers, client })
+    Ok(Cluster { genesis, nodes, administrators, producers, client: authority.map(|_| CLIENT.into()) })
 }
 
-/// Issues certificates for the nodes that serve remote clients, for the bridges, and for one client.
-fn certify(folder: &Path, plan: &ClusterPlan) -> Result<Option<PathBuf>, SetupError> {
-    let serving: Vec<_> = plan.nodes.iter().filter(|node| node.serves_others()).collect();
-    if serving.is_empty() {
-        return Ok(None);
-    }
-    let authority = Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
-    for node in serving {
-        authority.issue(&folder.join(&node.name).join(TLS), &node.name, &node.hosts())?;
-    }
-    for bridge in &plan.bridges {
-        authority.issue(&folder.join(bridge), bridge, &[])?;
-    }
-    authority.issue(&folder.join(CLIENT), CLIENT, &[])?;
-    Ok(Some(CLIENT.into()))
+fn new_key_list(file: &Path, role: KeyRole, protection: &KeyProtection) -> Result<KeyList, SetupError> {
+    Ok(new_keys(file, role, Algorithm::MlDsa44, protection)?.0.key_list().clone())
 }
 
-fn keys_of(
+/// The public keys with which a chain begins.
+pub(super) struct Founders {
+    pub(super) validators: Vec<Validator>,
+    pub(super) administrators: Vec<KeyList>,
+    pub(super) producers: Vec<(KeyList, ProducerPlan)>,
+}
+
+/// Writes the genesis and the credentials of the first clients. If a node serves remote clients, the function also
+/// creates the CA.
+pub(super) fn found_chain(
     folder: &Path,
     plan: &ClusterPlan,
-    wanted: impl Iterator<Item = (String, KeyRole)>,
-) -> Result<Vec<(PathBuf, KeySet)>, SetupError> {
-    let make = |(name, role)| {
-        let file = folder.join::<String>(name);
-        let protection =
-            if role == KeyRole::Administrator { &plan.administrators_protection } else { &plan.protection };
-        let (keys, _) = new_keys(&file, role, Algorithm::MlDsa44, protection)?;
-        Ok((file, keys))
+    founders: Founders,
+) -> Result<(TrustedGenesis, Option<Authority>), SetupError> {
+    let principals = first_principals(folder, plan)?;
+    let (nonce, authority) = if plan.nodes.iter().any(NodePlan::serves_others) {
+        let authority =
+            Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
+        for client in plan.bridges.iter().map(String::as_str).chain([CLIENT]) {
+            authority.issue(&folder.join(client), client, &[])?;
+        }
+        (nonce_of(authority.certificate.as_bytes()), Some(authority))
+    } else {
+        (Fixed(new_nonce()?), None)
     };
-    wanted.map(make).collect()
+    let refused = |refusal| SetupError { what: "the genesis would be invalid".into(), refusal };
+    let genesis = genesis(plan, founders, principals, nonce)?;
+    let genesis = TrustedGenesis::from_local(genesis, &Fast).map_err(refused)?;
+    layout::write_new(&folder.join(GENESIS), &encode_canonical(genesis.genesis()), Readers::All)?;
+    Ok((genesis, authority))
 }
 
-/// Makes the operator's key, if the plan has an operator.
-fn operator(folder: &Path, plan: &ClusterPlan) -> Result<Option<RegisteredKey>, SetupError> {
-    let Some(tenant) = &plan.operator_tenant else { return Ok(None) };
-    let (keys, _) =
-        new_keys(&folder.join(OPERATOR_KEY), KeyRole::Producer, Algorithm::MlDsa44, &plan.protection)?;
-    registered(&keys, &ProducerPlan::operator(tenant)).map(Some)
+/// Returns the nonce of a chain with this new CA. The CA decides who is `cert:client`, so the genesis hash must cover it.
+pub(super) fn nonce_of(certificate: &[u8]) -> Fixed<32> {
+    Fixed(*sha256(&[certificate]).as_bytes())
 }
 
 fn genesis(
     plan: &ClusterPlan,
-    validators: ValidatorSet,
-    administrators: &[(PathBuf, KeySet)],
-    producers: &[(PathBuf, KeySet)],
-    operator: Option<RegisteredKey>,
+    founders: Founders,
     principals: Vec<FirstPrincipal>,
+    nonce: Fixed<32>,
 ) -> Result<Genesis, SetupError> {
-    let mut registry = producers
-        .iter()
-        .zip(&plan.producers)
-        .map(|((_, keys), producer)| registered(keys, producer))
-        .collect::<Result<Vec<_>, _>>()?;
-    registry.extend(operator);
+    let validators =
+        ValidatorSet::new(founders.validators).ok_or_else(|| invalid_genesis("too many validators"))?;
+    let registry = founders.producers.into_iter().map(|(keys, producer)| registered(keys, &producer));
+    let mut registry = registry.collect::<Result<Vec<_>, _>>()?;
     registry.sort_by_key(|key| key.key_list.kid());
     let protected = plan.protected.iter().map(|(kind, value)| {
         Ok(Protected { kind: text(kind, "a protected kind")?, value: text(value, "a protected subject")? })
@@ -161,18 +172,17 @@ fn genesis(
     let mut protected = protected.collect::<Result<Vec<_>, SetupError>>()?;
     protected.sort();
     protected.dedup();
-    let keys = administrators.iter().map(|(_, keys)| keys.key_list().clone()).collect();
     let limits = plan.limits.unwrap_or_else(|| default_limits(validators.n()));
     Ok(Genesis {
         version: Genesis::VERSION,
         network: text(&plan.network, "the network's name")?,
-        nonce: Fixed(new_nonce()?),
+        nonce,
         time_us: TimeUs::new(now_us()),
         scheme: plan.scheme,
         validators,
         administrators: AdministratorSet {
             threshold: plan.administrators.threshold,
-            keys: list(keys, "administrators")?,
+            keys: list(founders.administrators, "administrators")?,
         },
         limits,
         topics: TopicPartitions::all(plan.partitions),
@@ -184,7 +194,7 @@ fn genesis(
     })
 }
 
-/// Writes the first API key, and makes that key and the client certificate of [`certify`] administrators.
+/// Writes the first API key, and makes that key and the client certificate of [`found_chain`] administrators.
 /// The certificates of bridges get their own role.
 fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
     let mut principals = Vec::new();
@@ -212,12 +222,12 @@ fn principal(name: &str, role: &str, api_keys: Vec<Digest>) -> Result<FirstPrinc
     })
 }
 
-fn registered(keys: &KeySet, plan: &ProducerPlan) -> Result<RegisteredKey, SetupError> {
+fn registered(key_list: KeyList, plan: &ProducerPlan) -> Result<RegisteredKey, SetupError> {
     let mut types = plan.types.iter().map(|one| text(one, "an event type")).collect::<Result<Vec<_>, _>>()?;
     types.sort();
     Ok(RegisteredKey {
         role: Role::Producer,
-        key_list: keys.key_list().clone(),
+        key_list,
         tenant: text(&plan.tenant, "a tenant")?,
         subject: text(&plan.name, "a producer's name")?,
         types: list(types, "event types")?,
@@ -240,7 +250,7 @@ fn default_limits(n: usize) -> Limits {
 
 /// Checks that a name is safe as a file name. Files are created before the genesis, which also checks names,
 /// is validated.
-fn check_file_name(name: &str) -> Result<(), SetupError> {
+pub(super) fn check_file_name(name: &str) -> Result<(), SetupError> {
     let valid = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !name.is_empty() && !name.starts_with('.') && name.bytes().all(valid) {
         return Ok(());

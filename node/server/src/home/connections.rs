@@ -9,6 +9,7 @@ use cybermesh_service::tls::{Certificate, PqcMode, TlsSettings};
 
 use super::Home;
 use super::layout::ADDRESSES;
+use crate::program::PROGRAM;
 
 impl Home {
     /// The validators of the genesis.
@@ -26,6 +27,7 @@ impl Home {
         })?;
         Ok(Settings {
             chain: self.genesis.chain(),
+            program: PROGRAM.clone(),
             listen: vec![network.listen],
             network_key: seed,
             signer: self.keys.clone(),

@@ -15,6 +15,9 @@ pub(super) const KEY: &str = "keys/validator.key";
 /// The folder of the API's certificate.
 pub(super) const TLS: &str = "tls";
 
+/// The marker of keys that `card create` has just made. A backup lacks it, like all of `data/`.
+pub(super) const UNUSED: &str = "data/unused";
+
 /// The folder of the signed governance transactions that the node submits once the new chain runs.
 pub const FIRST_CHANGES: &str = "first-changes";
 
@@ -36,6 +39,7 @@ pub(super) struct Data {
     pub(super) state: PathBuf,
     pub(super) lost: PathBuf,
     pub(super) repaired: PathBuf,
+    pub(super) program: PathBuf,
     pub(super) lock: PathBuf,
 }
 
@@ -50,6 +54,7 @@ impl Data {
             state: path("state"),
             lost: path("lost"),
             repaired: path("repaired"),
+            program: path("program"),
             lock: path("lock"),
             folder,
         }
@@ -78,9 +83,14 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(
     written.map_err(|error| SetupError::file(path, &error))
 }
 
-/// Replaces an existing file atomically, and keeps its permissions.
+/// Replaces or creates a file atomically. An existing file keeps its permissions.
 pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
     replace_with_mode(path, bytes, PRIVATE).map_err(|error| SetupError::file(path, &error))
+}
+
+/// Creates or replaces a file without secrets atomically.
+pub(super) fn replace_public(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
+    replace_with_mode(path, bytes, 0o644).map_err(|error| SetupError::file(path, &error))
 }
 
 /// Refuses a private file that is accessible to its group or to other users.

@@ -1,5 +1,5 @@
-//! Creates one home with keys, settings, the genesis and an empty safety record. Existing files are never
-//! overwritten.
+//! Creates one home with keys, settings, the genesis and an empty safety record. Keys and finished homes are
+//! never overwritten.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_service::SetupError;
 use cybermesh_service::tls::TlsSettings;
 
-use super::layout::{self, CONFIG, GENESIS, KEY, Readers, TLS};
+use super::layout::{self, CONFIG, Data, GENESIS, KEY, Readers, TLS};
 use super::open::{check_protocol_version, peer_key};
 use super::plan::{KeyProtection, NodePlan};
 use super::{open_keys, stores};
@@ -43,7 +43,7 @@ pub fn make_joining(
     let refused =
         |refusal| SetupError { what: "the genesis is not valid for the chain to join".into(), refusal };
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
-    check_protocol_version(&genesis)?;
+    check_protocol_version(genesis.genesis().protocol_version)?;
     for (name, _) in plan.peers.iter().filter(|(name, _)| *name != plan.node.name) {
         peer_key(&genesis, name)?;
     }
@@ -56,6 +56,7 @@ pub fn make_joining(
             node: &plan.node,
             peers: &plan.peers,
             settings: &plan.settings,
+            is_first_boot: true,
         };
         write_home(folder, &home, protection)?;
         Ok((validator, public))
@@ -69,9 +70,12 @@ pub(super) struct HomePlan<'a> {
     pub(super) node: &'a NodePlan,
     pub(super) peers: &'a [(String, String)],
     pub(super) settings: &'a [(String, String)],
+    /// The keys have never signed. Otherwise the node starts as if it had lost `data/`.
+    pub(super) is_first_boot: bool,
 }
 
-/// Writes the settings, the genesis and the initial `data/` directory of a home.
+/// Writes the genesis, the initial `data/` directory and the settings of a home. The settings come last, so a home
+/// without them is unfinished.
 pub(super) fn write_home(
     folder: &Path,
     plan: &HomePlan<'_>,
@@ -106,9 +110,11 @@ pub(super) fn write_home(
     let text = file_text(&settings)?;
     // Parsing the file now reports invalid values before the first start.
     Config::layered(&text, [], &[])?;
-    layout::write_new(&folder.join(CONFIG), text.as_bytes(), Readers::All)?;
-    layout::write_new(&folder.join(GENESIS), plan.genesis, Readers::All)?;
-    stores::init_data(folder, plan.chain)
+    layout::replace_public(&folder.join(GENESIS), plan.genesis)?;
+    if plan.is_first_boot && !Data::of(folder).instance.exists() {
+        stores::init_data(folder, plan.chain)?;
+    }
+    layout::replace_public(&folder.join(CONFIG), text.as_bytes())
 }
 
 /// Generates keys and writes their private and public files. The function returns the keys and the path of
@@ -148,16 +154,16 @@ fn write_public(file: &Path, keys: &KeySet) -> Result<PathBuf, SetupError> {
 
 /// Runs `make` in a directory that is missing or empty. A failure restores the previous state of the
 /// directory.
-pub(super) fn in_new_folder<T>(
+pub(super) fn in_new_folder<T, E: From<SetupError>>(
     folder: &Path,
-    make: impl FnOnce() -> Result<T, SetupError>,
-) -> Result<T, SetupError> {
+    make: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
     let failed = |error| SetupError::file(folder, &error);
     let was_there = folder.exists();
     layout::make_folder(folder)?;
     if fs::read_dir(folder).map_err(failed)?.next().is_some() {
         let exists = std::io::Error::new(std::io::ErrorKind::AlreadyExists, "the folder is not empty");
-        return Err(SetupError::file(folder, &exists));
+        return Err(SetupError::file(folder, &exists).into());
     }
     let result = make();
     if result.is_err() {

@@ -15,10 +15,13 @@
 //!   data/positions         the positions of the bridge
 //!   data/spool             records from before the stores that Kafka may lack
 //!   data/lost              the lost-store marker, present until recovery has finished
+//!   data/unused            marks the keys of a new card, until the chain is installed
+//!   data/program           describes the program that last ran on this home
 //!   data/lock              locked by the process that uses this home
 //! ```
 //!
-//! [`make_cluster`] and [`make_joining`] create homes and never overwrite files. [`Home::open`] validates a
+//! [`make_cluster`] and [`make_joining`] create homes and never overwrite files. [`make_card`] and [`install_chain`]
+//! create a home in two steps, on the node's own machine. [`Home::open`] validates a
 //! home without changing it. [`Home::stores`] opens the stores for one process at a time, and handles missing
 //! data as follows:
 //!
@@ -34,10 +37,12 @@
 //! next start treats it as lost. A damaged store stays in place until a complete snapshot replaces it.
 
 mod authority;
+mod card;
 mod cluster;
 mod connections;
 mod disk;
 mod encryption;
+mod install;
 mod kafka;
 mod layout;
 mod load;
@@ -46,14 +51,16 @@ mod open;
 mod open_keys;
 mod passphrase_command;
 mod plan;
+mod program;
 mod recover;
 mod replace;
 mod stores;
 
 pub use authority::Authority;
-pub use cluster::make_cluster;
-pub use cluster::{CLIENT_TOKEN, OPERATOR_KEY, write_cluster};
+pub use card::{Card, CardPlan, PUBLIC, certify_card, combine_cards, make_card};
+pub use cluster::{AUTHORITY, CLIENT, CLIENT_TOKEN, OPERATOR_KEY, make_cluster, write_cluster};
 pub(crate) use encryption::check_encryption;
+pub use install::{InstallPlan, install_chain, public_genesis};
 pub(crate) use kafka::inode;
 pub use kafka::redacted;
 pub use layout::{AUDIT, FIRST_CHANGES, make_folder};
@@ -65,6 +72,7 @@ pub use passphrase_command::passphrase_from;
 pub use plan::{
     Administrators, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan,
 };
+pub use program::Uncertified;
 pub use recover::{continued_genesis, install_continued};
 pub use replace::LockedData;
 pub(crate) use replace::Unusable;

@@ -13,7 +13,7 @@
 
 use std::path::Path;
 
-use cybermesh_keys::{KeyError, KeyRole, KeySet, open_key_file};
+use cybermesh_keys::{FileKind, KeyError, KeyRole, KeySet, open_key_file};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{Code, Digest, Refusal};
@@ -41,6 +41,7 @@ pub fn open_keys<E: From<SetupError>>(
 ) -> Result<KeySet, E> {
     let bytes = Zeroizing::new(layout::read(file, FILE_BYTES_MAX)?);
     let refused = |error| SetupError::key(file, error);
+    FileKind::Signing.check(&bytes).map_err(refused)?;
     if !bytes.starts_with(TITLE.as_bytes()) {
         return Ok(open_key_file(file, &passphrase()?).map_err(refused)?);
     }

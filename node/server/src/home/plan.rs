@@ -139,6 +139,19 @@ impl NodePlan {
         }
     }
 
+    /// Makes the node reachable for its peers at `host`.
+    #[must_use]
+    pub fn at_host(self, host: &str) -> Self {
+        Self { address: format!("{host}:{}", self.p2p.port()), p2p: on_all_interfaces(self.p2p), ..self }
+    }
+
+    /// Binds the gRPC and HTTP ports to all interfaces. The admin port stays on loopback, because metrics have no
+    /// access control.
+    #[must_use]
+    pub fn with_public_api(self) -> Self {
+        Self { grpc: on_all_interfaces(self.grpc), http: on_all_interfaces(self.http), ..self }
+    }
+
     /// Returns whether the API listens beyond loopback, which requires certificates.
     #[must_use]
     pub const fn serves_others(&self) -> bool {
@@ -154,6 +167,10 @@ impl NodePlan {
     }
 }
 
+fn on_all_interfaces(local: SocketAddr) -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::UNSPECIFIED, local.port()))
+}
+
 impl Default for Administrators {
     fn default() -> Self {
         Self { threshold: 2, count: 3 }
@@ -163,7 +180,8 @@ impl Default for Administrators {
 impl ProducerPlan {
     /// Returns an operator, who may sign rules for any tenant and verdicts for its own tenant, but no
     /// findings.
-    pub(super) fn operator(tenant: &str) -> Self {
+    #[must_use]
+    pub fn operator(tenant: &str) -> Self {
         Self {
             types: ["Person.*", "Rule.*", "Verdict.*"].map(String::from).into(),
             reach: Reach { denies_alone: false, all_tenants: true },
@@ -223,4 +241,14 @@ pub enum KeyProtection {
         /// The command from which a starting node gets the passphrase.
         command: Option<String>,
     },
+}
+
+impl KeyProtection {
+    /// Returns the passphrase. Unencrypted keys have the empty one, which opens no encrypted file.
+    pub(super) fn passphrase(&self) -> &str {
+        match self {
+            Self::Passphrase { text, .. } => text,
+            Self::Unencrypted => "",
+        }
+    }
 }

@@ -32,8 +32,8 @@ use crate::snapshot::SnapshotFile;
 /// Receives the name of the current step, and the number of rows that the step has done.
 pub type OnProgress<'a> = &'a mut dyn FnMut(&'static str, u64);
 
-/// Verifies a snapshot of the chain `old`, and returns a genesis that continues it. Without `validators`, the
-/// validators of the snapshot go on.
+/// Verifies a snapshot of the chain `old`, and returns a genesis that continues it under the protocol version that
+/// was active. Without `validators`, the validators of the snapshot go on.
 pub fn continued_genesis(
     snapshot: &Path,
     old: ChainId,
@@ -41,7 +41,8 @@ pub fn continued_genesis(
     progress: OnProgress<'_>,
 ) -> Result<TrustedGenesis, SetupError> {
     let mut file = SnapshotFile::open(snapshot, old)?;
-    check_protocol_version(file.genesis())?;
+    let protocol_version = file.head().decision().next_protocol_version;
+    check_protocol_version(protocol_version)?;
     let present = file.head().committee().set.clone();
     let validators = validators.unwrap_or_else(|| present.clone());
     let joining = validators.iter().filter(|one| present.iter().all(|known| known != *one));
@@ -72,6 +73,7 @@ pub fn continued_genesis(
     // A block must have capacity for one batch of each validator.
     let share = old.limits.block_bytes / u32::try_from(validators.n().max(1)).unwrap_or(u32::MAX);
     let genesis = Genesis {
+        protocol_version,
         nonce: Fixed(new_nonce()?),
         time_us: TimeUs::new(now_ms().saturating_mul(1000).max(decision.time_us.get().saturating_add(1))),
         validators,
@@ -101,7 +103,7 @@ pub fn install_continued(
     snapshot: &Path,
     progress: OnProgress<'_>,
 ) -> Result<Installed, SetupError> {
-    check_protocol_version(genesis)?;
+    check_protocol_version(genesis.genesis().protocol_version)?;
     encryption::require(home, &Config::load(&home.join(CONFIG), &[])?)?;
     // The first pass ensures that a bad file changes nothing in the home.
     for_each_part(&mut open_continued(snapshot, genesis)?, "verifying", progress, |_| Ok(()))?;

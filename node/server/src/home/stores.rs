@@ -193,7 +193,7 @@ fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<bool,
 }
 
 /// Returns whether a store of this installation failed to open because of its content.
-fn is_damage(error: &StateError) -> bool {
+pub(super) fn is_damage(error: &StateError) -> bool {
     match error {
         _ if error.is_environmental() => false,
         StateError::Mismatch { what, .. } => !what.starts_with("the owner of"),
@@ -304,7 +304,7 @@ fn contains_last_voted_block(
 }
 
 /// Converts a store error to a message with a remedy.
-fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
+pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
     let remedy =
         "move it away, and the node fetches the state from the others; a snapshot has no past events";
     let path = path.display();
@@ -319,6 +319,13 @@ fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
             return SetupError::new(
                 Code::NodeDiskFull,
                 format!("{path} cannot be opened"),
+                error.to_string(),
+            );
+        }
+        StateError::TooNew { .. } => {
+            return SetupError::new(
+                Code::StoreTooNew,
+                format!("{path} is of a newer program"),
                 error.to_string(),
             );
         }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cybermesh_engine::{DiskProbe, EngineHandle, Rebuild};
@@ -134,7 +135,14 @@ impl Joiner {
     async fn set_active(&self, active: bool) {
         self.metrics.active.set(active.into());
         self.progress.send_replace(None);
+        self.set_too_old(false);
         self.network.accept_configured(active).await;
+    }
+
+    fn set_too_old(&self, is_too_old: bool) {
+        if let Some(engine) = &self.engine {
+            engine.snapshots_too_new.store(is_too_old, Ordering::Relaxed);
+        }
     }
 
     /// Writes the pending reason to disk. The join goes on after a failure, and calls this method again.
@@ -182,6 +190,8 @@ struct Attempt<'a> {
     links: BTreeMap<Peer, Fixed<32>>,
     import: Option<(Height, SnapshotImport)>,
     rows: u64,
+    /// The number of peers whose snapshot is too new for this program. The join asks each of them no more.
+    too_new: usize,
     logged: Instant,
 }
 
@@ -189,7 +199,8 @@ impl<'a> Attempt<'a> {
     fn new(joiner: &'a Joiner, reason: Rebuild) -> Self {
         let config = Config { above: joiner.useful_above(reason), peers: joiner.peers };
         let join = Join::new(&joiner.genesis, joiner.own_epoch_changes(), config);
-        Self { joiner, reason, join, links: BTreeMap::new(), import: None, rows: 0, logged: Instant::now() }
+        let links = BTreeMap::new();
+        Self { joiner, reason, join, links, import: None, rows: 0, too_new: 0, logged: Instant::now() }
     }
 
     fn run(mut self) -> Result<Outcome, StateError> {
@@ -224,7 +235,13 @@ impl<'a> Attempt<'a> {
         let progress = self.join.progress();
         let skips_replay = progress.is_some() && self.reason == Rebuild::Empty;
         joiner.inbox.claim(if skips_replay { Claim::PiecesAndBlocks } else { Claim::Pieces });
+        // Up to a third of the peers may lie.
+        let is_too_old = progress.is_none() && 3 * self.too_new > joiner.peers.max(self.links.len());
+        joiner.set_too_old(is_too_old);
         let step = match progress {
+            None if is_too_old => {
+                format!("upgrade needed: the snapshots of {} peers are too new", self.too_new)
+            }
             Some((height, percent)) => format!("fetching height {height}: {percent} %, {} rows", self.rows),
             None => format!("waiting for the heads of {} linked peers", self.links.len()),
         };
@@ -246,6 +263,10 @@ impl<'a> Attempt<'a> {
             Effect::Send(peer, request) => {
                 let bytes = encode_canonical(&request).into();
                 joiner.network.send(Destination::Peer(peer), Kind::SnapshotRequest, bytes);
+            }
+            Effect::Penalize(_, refusal) if refusal.code == Code::ProtocolTooNew => {
+                tracing::warn!(event = "join_too_new", %refusal);
+                self.too_new += 1;
             }
             Effect::Penalize(peer, refusal) => {
                 let key = self.links.get(&peer).map(tracing::field::display);

@@ -3,7 +3,7 @@
 //! An error in the home, its addresses or its stores fails the start with a one-line message, before any peer
 //! is contacted.
 //!
-//! If the engine halts, the node leaves consensus, and the admin port reports the reason until the process is
+//! If the engine halts, the node leaves consensus, but keeps its links and reports the reason until the process is
 //! stopped. A failed store ends the process immediately.
 //!
 //! A node without a usable store runs only its network, its admin port and a [join](super::join). A node that has
@@ -84,11 +84,12 @@ pub struct RunningNode {
 }
 
 /// Starts the node of a home on the current runtime, and its API on a second one. `embedded` selects the settings for
-/// the broker inside `cybermesh dev`.
+/// the broker inside `cybermesh dev`. With `skip_replay`, a new program starts without executing stored blocks again.
 pub async fn start(
     folder: &Path,
     flags: &[(String, String)],
     embedded: bool,
+    skip_replay: bool,
 ) -> Result<RunningNode, SetupError> {
     let home = Home::open(folder, flags)?;
     cybermesh_service::logs::start(&home.config.log.level, home.config.log.format)?;
@@ -103,8 +104,9 @@ pub async fn start(
     let capture = capture(&home)?;
     // Process metrics (memory, CPU, open files) are optional.
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
+    crate::program::register(&registry).map_err(|error| unregistered(&error))?;
     let data = home.lock_data()?;
-    let stores = or_wait(&home, home.open_stores(&data))?;
+    let stores = or_wait(&home, home.open_checked(&data, skip_replay))?;
     let log = home.audit()?;
     let (network, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
         .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
@@ -410,8 +412,6 @@ impl RunningNode {
             tokio::select! {
                 () = &mut shutdown => break ExitReason::Requested,
                 reason = &mut halted => if !self.is_repairing() {
-                    // The node neither votes nor serves, but the admin port keeps reporting the reason.
-                    self.network.clone().stop().await;
                     tracing::error!(event = "halted", reason, remedy = "see /readyz, then stop the process");
                     shutdown.as_mut().await;
                     break ExitReason::Halted(reason);

@@ -20,8 +20,12 @@ impl Notes {
 
     pub(super) fn fail(&mut self, log: &str, exit: Exit, text: &str) {
         self.inform(log, text);
-        // A failed verification has the highest code.
-        self.exit = self.exit.into_iter().chain([exit]).max_by_key(|exit| *exit as u8);
+        // A failed verification is the gravest, so that no other node can hide it.
+        self.exit = self
+            .exit
+            .into_iter()
+            .chain([exit])
+            .max_by_key(|exit| (*exit == Exit::VerificationFailed, *exit as u8));
     }
 
     pub(super) fn unread(&mut self, log: &str, failure: &Failure) {

@@ -148,12 +148,16 @@ fn counts(survey: &Survey<'_>) -> Answer {
             rows.push(vec![outcome.into(), skipped.records.to_string(), skipped.reason.clone(), sample]);
         }
     }
+    let mut warnings = survey.unseen.clone();
     if !survey.named.is_empty() {
         let fields =
             survey.named.iter().map(|(field, events)| format!("{field} ({})", plural(*events, "event")));
         let fields = Vec::from_iter(fields).join(", ");
-        let warning = format!("the person's name still stands in {fields}; list its other paths in `person`");
-        answer = answer.field("warning", warning);
+        warnings
+            .push(format!("the person's name still stands in {fields}; list its other paths in `person`"));
+    }
+    if !warnings.is_empty() {
+        answer = answer.field("warning", warnings.join("; "));
     }
     if let (1, Some(event)) = (survey.records, &survey.first) {
         answer = with_event(answer, event.clone());

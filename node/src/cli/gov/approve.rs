@@ -15,7 +15,7 @@ use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::VerifiedReceipt;
 
 use super::describe;
-use super::propose::unsigned;
+use super::proposal::unsigned;
 use super::sign::{add_signature, open_administrator};
 use crate::cli::nodes::NodeArgs;
 use crate::cli::outcome::deliver;
@@ -24,7 +24,7 @@ use crate::cli::passphrase::PassphraseFile;
 use crate::cli::rows::read;
 
 /// A transaction is valid for 500,000 heights, half of the chain's limit. Even a busy chain needs hours for these.
-const VALID_HEIGHTS: u64 = 500_000;
+pub(super) const VALID_HEIGHTS: u64 = 500_000;
 /// A command waits 60 s for the outcome by default.
 const WITHIN_S: u64 = 60;
 
@@ -138,7 +138,7 @@ async fn submit(
     let change = describe::headline(proposal);
     let verified = match deliver(cluster, ItemKind::Governance, bytes, within_s).await {
         Ok(sent) => sent.proven.verified,
-        Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed) => {
+        Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed | Exit::TooNew) => {
             let answer = Answer::new(format!("no outcome yet: {change}"));
             return Ok(describe::details(answer, proposal)
                 .field("because", failure.to_string())

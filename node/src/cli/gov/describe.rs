@@ -61,6 +61,7 @@ pub(super) fn headline(proposal: &SignedGovernance) -> String {
             0 => format!("remove the reader {name} of {tenant}"),
             count => format!("set {} of the reader {name} of {tenant}", plural(count, "key")),
         },
+        Some(Action::Upgrade(upgrade)) => format!("activate protocol version {}", upgrade.version),
         None => "nothing".to_owned(),
     }
 }
@@ -94,6 +95,11 @@ pub(super) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
             Err(_) => answer,
         },
         Some(Action::SetReader(change)) => reader(answer, change),
+        Some(Action::Upgrade(upgrade)) => {
+            let needs =
+                if upgrade.force { "only a quorum; other validators stop voting" } else { "all validators" };
+            answer.field("needs", needs)
+        }
         Some(Action::RemoveAgent(agent)) => answer.field("key", hex(&agent.kid)),
         Some(Action::RevokeKey(_) | Action::RevokePrincipal(_) | Action::WithdrawTicket(_)) | None => answer,
     };

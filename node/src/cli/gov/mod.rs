@@ -6,9 +6,11 @@
 mod approve;
 mod change;
 mod describe;
+mod proposal;
 mod propose;
 mod sign;
 mod submit;
+mod upgrade;
 
 use clap::Subcommand;
 use cybermesh_service::Failure;

@@ -3,18 +3,14 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use cybermesh_proto::ChainId;
-use cybermesh_proto::message::SignedGovernance;
-use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::control::v1::{GovernanceTransaction, SignedGovernance as Message};
-use cybermesh_service::{Failure, files};
-use prost::Message as _;
+use cybermesh_service::Failure;
 
 use super::change::{
     AmendKey, Change, ChangeAdministrators, ChangeParameters, ChangeValidators, RegisterKey, RenewKey,
     RevokeKey,
 };
-use super::describe;
+use super::proposal::{unsigned, write};
+use super::upgrade::Upgrade;
 use crate::cli::nodes::parse_genesis;
 use crate::cli::output::Answer;
 
@@ -35,6 +31,8 @@ pub(in crate::cli) enum Propose {
     ChangeAdministrators(Proposed<ChangeAdministrators>),
     /// Change parameters of the chain, such as score thresholds.
     ChangeParameters(Proposed<ChangeParameters>),
+    /// Activate a protocol version that the validators support. The command asks a node. The change cannot be undone.
+    Upgrade(Upgrade),
 }
 
 /// A change with its terms.
@@ -74,45 +72,14 @@ impl Propose {
             Self::ChangeValidators(proposed) => proposed.write(),
             Self::ChangeAdministrators(proposed) => proposed.write(),
             Self::ChangeParameters(proposed) => proposed.write(),
+            Self::Upgrade(upgrade) => upgrade.write(),
         }
     }
 }
 
 impl<T: Args + Change> Proposed<T> {
-    /// Writes the proposal, without any signature.
     fn write(&self) -> Result<Answer, Failure> {
         let chain = parse_genesis(&self.terms.genesis)?;
-        let (bytes, proposal) = unsigned(chain, self.terms.until, &self.terms.reason, self.change.action()?)?;
-        files::create(&self.terms.out, &bytes)?;
-        if self.terms.out == std::path::Path::new("-") {
-            return Ok(Answer::empty());
-        }
-        let file = self.terms.out.display();
-        Ok(describe::details(Answer::new(format!("proposed: {}", describe::headline(&proposal))), &proposal)
-            .field("next", format!("each administrator runs: cybermesh gov sign {file} --key admin.key")))
+        write(&self.terms.out, unsigned(chain, self.terms.until, &self.terms.reason, self.change.action()?)?)
     }
-}
-
-/// Builds a proposal without any signature, and returns it with its bytes.
-pub(super) fn unsigned(
-    chain: ChainId,
-    until: u64,
-    reason: &str,
-    action: Action,
-) -> Result<(Vec<u8>, SignedGovernance), Failure> {
-    let mut nonce = vec![0; 16];
-    getrandom::fill(&mut nonce).map_err(|error| {
-        Failure::usage(format!("cannot read random bytes from the system: {error}"), "try again")
-    })?;
-    let transaction = GovernanceTransaction {
-        chain: chain.0.as_bytes().to_vec(),
-        valid_until_height: until,
-        nonce,
-        reason: reason.to_owned(),
-        action: Some(action),
-    };
-    let bytes = Message { transaction: transaction.encode_to_vec(), signatures: Vec::new() }.encode_to_vec();
-    let refused = |refusal| Failure::refused("the proposal is invalid and was not written", refusal);
-    let proposal = SignedGovernance::decode_proposed(&bytes).map_err(refused)?;
-    Ok((bytes, proposal))
 }

@@ -48,9 +48,13 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 /// Reads the genesis from its own file or from a receipt.
 fn open_genesis(file: &Path, chain: ChainId) -> Result<(TrustedGenesis, Topics), Failure> {
     let bytes = files::read(file, RECEIPT_BYTES_MAX)?;
-    let inner = decode_canonical::<Receipt>(&bytes).map(|receipt| receipt.genesis.as_slice().to_vec());
-    let genesis = TrustedGenesis::open(&inner.unwrap_or(bytes), chain, &Fast)
-        .map_err(|refusal| Failure::refused(format!("refused: {}", file.display()), refusal))?;
+    let genesis = match decode_canonical::<Receipt>(&bytes) {
+        Ok(receipt) => TrustedGenesis::open(receipt.genesis.as_slice(), chain, &Fast),
+        Err(refusal) if refusal.code == Code::ProtocolTooNew => Err(refusal),
+        Err(_) => TrustedGenesis::open(&bytes, chain, &Fast),
+    };
+    let genesis =
+        genesis.map_err(|refusal| Failure::refused(format!("refused: {}", file.display()), refusal))?;
     let topics = Topics::new(&genesis);
     Ok((genesis, topics))
 }

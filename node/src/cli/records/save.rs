@@ -92,6 +92,7 @@ pub(super) fn save(arguments: &Save) -> Result<Answer, Failure> {
     );
     let mut saver = Saver { arguments, scan, verifier, cursors, saved: 0, missing: 0, refused: 0 };
     while saver.save_segment()? {}
+    saver.check_not_too_new()?;
     let next = format!("cybermesh verify records {} --genesis {}", folder.display(), cluster.chain);
     Ok(Answer::new(format!("saved {} in {}", plural(saver.saved, "new record"), folder.display()))
         .json_field("records", saver.saved)
@@ -342,6 +343,8 @@ impl Saver<'_> {
         if saved >= seq {
             return Ok(());
         }
+        // A newer program can verify the records that seem to be missing.
+        self.check_not_too_new()?;
         if !self.arguments.accept_gap {
             let what = format!("the brokers lack records of {}", name(self.verifier.topics(), partition));
             let note = format!("numbers {} to {seq} are missing", saved.saturating_add(1));
@@ -352,6 +355,11 @@ impl Saver<'_> {
         self.cursor(partition).seq = seq;
         self.verifier.skip_to(partition, seq);
         Ok(())
+    }
+
+    fn check_not_too_new(&self) -> Result<(), Failure> {
+        let what = "the newest records; a newer program continues in the same folder";
+        self.verifier.check_not_too_new().map_err(|refusal| Failure::refused(what, refusal))
     }
 
     fn cursor(&mut self, partition: Partition) -> &mut Cursor {

@@ -97,6 +97,13 @@ pub(in crate::cli) fn check(arguments: &Records, chain: ChainId) -> Result<Answe
         })?;
     }
     let report = check.finish();
+    if let Some(first) = report.defects.first() {
+        let is_only_too_new = report.defects.iter().all(|defect| defect.refusal.code == Code::ProtocolTooNew);
+        if report.too_new.is_some() || is_only_too_new {
+            let what = format!("some of the records; {} are valid", report.records);
+            return Err(Failure::refused(what, report.too_new.unwrap_or_else(|| first.refusal.clone())));
+        }
+    }
     let mut answer = answer(&report, arguments);
     if arguments.subject.is_some() && report.defects.is_empty() {
         let columns = ["height", "change", "rule", "scope", "until", "reason"];

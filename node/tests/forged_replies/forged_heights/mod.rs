@@ -116,6 +116,25 @@ async fn lying_node_is_named_and_the_next_node_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn node_with_a_newer_format_is_not_blamed_and_the_next_node_is_asked() {
+    let node = node_with_blocks();
+    let proxied = ProxiedClient::new(&node).await;
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    let raise_format = |page: Result<pb::HeightsReply, Status>| {
+        let mut page = page?;
+        page.proof.as_mut().unwrap().decision[1] += 1;
+        Ok::<_, Status>(page)
+    };
+    let newer = faulty(&proxied, move |pages| pages.map(raise_format).boxed());
+    let error = read(&mut source(&node, &[&newer], false), 1).await.unwrap_err().to_string();
+    assert!(
+        error.contains("(protocol.too_new: upgrade this program)") && !error.contains("failed"),
+        "{error}"
+    );
+    assert_eq!(numbers(&read(&mut source(&node, &[&newer, &honest], false), 1).await.unwrap()), [1, 2, 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn node_that_goes_silent_does_not_stall_the_source() {
     let mut node = node_with_blocks();
     let proxied = ProxiedClient::new(&node).await;

@@ -89,6 +89,31 @@ impl StateReader {
         Ok(pass.next.is_some())
     }
 
+    /// Deletes the rows above `height`, also from the segments that a merge has extended beyond that height.
+    pub(in crate::store) fn truncate_segments(
+        &self,
+        batch: &mut Batch<'_>,
+        height: Height,
+    ) -> Result<(), StateError> {
+        let snapshot = &Snapshot::of(&self.db);
+        let mut heads = snapshot.cursor(&SEGMENTS, HEADS, &keys::prefix_end(HEADS))?;
+        while let Some((key, head)) = heads.row()? {
+            let segment = Segment::decode(key, head)?;
+            if segment.last > height {
+                let mut kept = SegmentWriter::default();
+                segment.for_each_row(snapshot, |place, values| {
+                    if place.position.height <= height {
+                        kept.add(place, values);
+                    }
+                })?;
+                segment.delete(batch);
+                kept.put(batch, &segment.series);
+            }
+            heads.advance();
+        }
+        Ok(())
+    }
+
     /// Runs a whole pass, also if none is due. Only tests call this method.
     #[cfg(feature = "fixtures")]
     pub fn merge_all_segments(&self, has_space: bool) -> Result<(), StateError> {

@@ -1,6 +1,7 @@
 //! The scenarios, which `tests/main.rs` registers as tests. Each `run` function starts its own cluster.
 
 pub mod alerts;
+pub mod bad_build;
 pub mod bridge_setups;
 pub mod broker_outage;
 pub mod bus_cost;
@@ -40,6 +41,7 @@ pub mod quotas;
 pub mod removal;
 pub mod retention;
 pub mod retired_keys;
+pub mod rolling_upgrade;
 pub mod scrub;
 pub mod steady_load;
 pub mod stream_failover;

@@ -81,6 +81,12 @@ impl Disks {
             !everything && (self.lost_store || matches!(storage, Storage::Payload | Storage::State));
     }
 
+    /// Makes a stopped node execute all blocks again. The store does not count as lost, because recovery from that
+    /// loss (R15) promises progress only for f nodes at a time.
+    pub fn discard_results(&mut self, keeps_certificates: bool) {
+        self.state = if keeps_certificates { self.state.without_results() } else { StateStore::default() };
+    }
+
     /// Restores a store of a stopped node from a backup.
     pub fn restore(&mut self, backup: &Self, storage: Storage) {
         match storage {

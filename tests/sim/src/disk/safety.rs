@@ -100,6 +100,15 @@ impl SafetyFile {
         Some((generation, self.writing.is_some()))
     }
 
+    /// Clears the pledge in the record of a stopped node, as `cybermesh rollback` does.
+    pub fn clear_pledge(&mut self) {
+        let Some(record) = self.synced().cloned() else { return };
+        let generation = record.generation.next();
+        if self.write(Box::new(SafetyRecord { pledge: None, generation, ..record })) {
+            self.sync();
+        }
+    }
+
     /// Returns the newest synced record.
     #[must_use]
     pub fn synced(&self) -> Option<&SafetyRecord> {

@@ -172,10 +172,40 @@ impl StateStore {
         self.applied.values()
     }
 
-    /// The newest certificate.
+    /// Returns the applied result of a certified height, if it is another one.
+    fn other_than(&self, certified: &Decision) -> Option<&Decision> {
+        self.past.get(&certified.height).map(|block| &block.decision).filter(|own| *own != certified)
+    }
+
+    /// The applied and the certified result, if the newest certificate of an applied height refutes this node.
+    #[must_use]
+    pub fn newest_refuted(&self) -> Option<(&Decision, &Decision)> {
+        let (_, newest) = self.certified.range(..=self.height()).next_back()?;
+        Some((self.other_than(&newest.decision)?, &newest.decision))
+    }
+
+    /// Undoes the results above the newest certificate. The store must not have begun with a snapshot.
+    pub fn roll_back(&mut self) {
+        let height = self.newest_certified().map_or(Height::ZERO, |newest| newest.decision.height);
+        self.past.retain(|at, _| *at <= height);
+        self.applied.retain(|at, _| *at <= height);
+        self.head = self.newest().map(|applied| Rc::clone(&applied.executed));
+    }
+
+    /// Returns an empty store with the same certificates, which a real node keeps in its payload store.
+    pub(super) fn without_results(&self) -> Self {
+        Self {
+            certified: self.certified.clone(),
+            epoch_changes: self.epoch_changes.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// The newest certificate of an applied result.
     #[must_use]
     pub fn newest_certified(&self) -> Option<&Rc<StoredCertificate>> {
-        self.certified.range(..=self.height()).next_back().map(|(_, certified)| certified)
+        let stored = self.certified.range(..=self.height()).map(|(_, certified)| certified);
+        stored.rev().find(|certified| self.other_than(&certified.decision).is_none())
     }
 
     /// The certificate of a height.
@@ -186,7 +216,8 @@ impl StateStore {
 
     /// The epoch changes, oldest first.
     pub fn epoch_changes(&self) -> impl Iterator<Item = &EpochChange> {
-        self.epoch_changes.values().filter(|change| change.decision.height <= self.height())
+        let applied = self.epoch_changes.values().filter(|change| change.decision.height <= self.height());
+        applied.take_while(|change| self.other_than(&change.decision).is_none())
     }
 
     /// The epoch change that ended an epoch.

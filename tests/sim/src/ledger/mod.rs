@@ -1,7 +1,7 @@
 //! The production executor on an in-memory store, shared by all nodes of a run.
 //!
-//! The ledger executes a block once per parent decision, however many nodes decide it. Each node reads the
-//! state of its own height, also after a restart. Nodes with different results are on different branches.
+//! The ledger executes a block once per parent decision and release, however many nodes decide it. Each node reads
+//! the state of its own height, also after a restart. Nodes with different results are on different branches.
 
 mod branch;
 mod registry;
@@ -25,7 +25,7 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{BatchId, BlockId, DecisionHash, Epoch, Height};
+use cybermesh_proto::{BatchId, BlockId, DecisionHash, Epoch, Height, Supported};
 
 use branch::Branch;
 use registry::{CachedCheck, CheckKey};
@@ -63,7 +63,8 @@ pub struct Executed {
 pub struct Ledger {
     chain: Chain,
     first: Rc<State>,
-    results: BTreeMap<(DecisionHash, BlockId), Rc<Executed>>,
+    /// The results by previous decision, block and newest version of the release.
+    results: BTreeMap<(DecisionHash, BlockId, u32), Rc<Executed>>,
     checks: BTreeMap<CheckKey, CachedCheck>,
     check_count: u64,
 }
@@ -117,10 +118,10 @@ impl Ledger {
         &self.first
     }
 
-    /// Returns the result of a block if another node has already executed it on this state.
+    /// Returns the result of a block if a node of the same release has already executed it on this state.
     #[must_use]
-    pub fn cached(&self, before: &State, block: BlockId) -> Option<&Rc<Executed>> {
-        self.results.get(&(before.decision(), block))
+    pub fn cached(&self, before: &State, block: BlockId, supported: Supported) -> Option<&Rc<Executed>> {
+        self.results.get(&(before.decision(), block, supported.max))
     }
 
     /// Executes a block.
@@ -129,6 +130,7 @@ impl Ledger {
         before: &State,
         block: &Block,
         batches: &[Batch],
+        supported: Supported,
         signatures: &dyn SignatureCheck,
     ) -> Result<Rc<Executed>, ViewError> {
         let payload = batches.iter().map(|batch| batch.header.clone()).collect();
@@ -136,8 +138,9 @@ impl Ledger {
             |refusal| ViewError::Fault(format!("a decided batch contains an invalid item: {refusal}"));
         let ready = batches.iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>().map_err(refused)?;
         let branch = branch::at(&before.branch, before.height())?;
+        let chain = self.chain.clone().with_supported(supported);
         let applied =
-            apply(branch.borrow().store(), &self.chain, signatures, &before.parent, &block.header, &ready)?;
+            apply(branch.borrow().store(), &chain, signatures, &before.parent, &block.header, &ready)?;
         let execution = execution(&applied);
         let agents = applied.audit_leaves.iter().filter_map(|leaf| agent_change(leaf)).collect();
         let epoch = if applied.next.is_some() { before.epoch.next() } else { before.epoch };
@@ -152,7 +155,7 @@ impl Ledger {
             payload,
             agents,
         });
-        self.results.insert((before.decision(), block.header.id()), Rc::clone(&executed));
+        self.results.insert((before.decision(), block.header.id(), supported.max), Rc::clone(&executed));
         Ok(executed)
     }
 }

@@ -12,7 +12,7 @@ use cybermesh_executor::view::ViewError;
 use cybermesh_mempool::{
     CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Registry, Rules, Unreadable,
 };
-use cybermesh_proto::consensus::Batch;
+use cybermesh_proto::consensus::{Batch, Committee};
 use cybermesh_proto::genesis::AdministratorSet;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::wire::Verified;
@@ -86,6 +86,10 @@ impl Registry for StateRegistry<'_> {
         let committee = Arc::clone(&self.committees.get(epoch)?.committee);
         let ended = self.committees.get(epoch.next()).map(|next| next.committee.root.height);
         Some(PastCommittee { committee, ended })
+    }
+
+    fn current(&self) -> Option<Arc<Committee>> {
+        Some(Arc::clone(&self.committees.get(self.committees.newest())?.committee))
     }
 }
 

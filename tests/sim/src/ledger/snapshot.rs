@@ -46,7 +46,8 @@ impl Ledger {
         signatures: &dyn SignatureCheck,
     ) -> Result<Rc<Executed>, ViewError> {
         let differs = |what| ViewError::Fault(format!("the snapshot of height {} has {what}", header.height));
-        let executed = self.results.get(&(decision.previous, decision.block));
+        let of_release = |max| (decision.previous, decision.block, max);
+        let executed = self.results.range(of_release(0)..=of_release(u32::MAX)).next().map(|(_, one)| one);
         let executed = executed.ok_or_else(|| differs("a block that no node has executed"))?;
 
         let branch = executed.state.branch.borrow();

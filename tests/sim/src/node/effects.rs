@@ -115,6 +115,7 @@ impl Node {
                 env.checker.accused(self.number, key, offense);
             }
             Effect::Alarm(alarm) => env.checker.alarm(self.number, &alarm),
+            Effect::Halt(Halt::UpgradeNeeded { version }) => self.await_upgrade(env, version),
             Effect::Halt(halt) => self.halt(env, &halt),
         }
     }
@@ -197,6 +198,7 @@ impl Node {
         if let Some(meter) = &mut env.meter {
             meter.signs(&statement);
         }
+        self.check_supported(env);
         env.checker.signs(self.number, &statement, self.process.decided);
         let signed = match statement {
             ToSign::Proposal(one) => self.signed(one).map(SignedStatement::Proposal),
@@ -236,6 +238,7 @@ impl Node {
         self.process.decided = committee.root.height;
         let interned = env.interner.intern(committee);
         env.checker.entered_epoch(self.number, &interned);
+        self.note_version(env, committee.protocol);
         self.process.committees.learn(interned);
         self.feed_mempool(env, BatchInput::EpochStarted(Arc::new(committee.clone())));
     }

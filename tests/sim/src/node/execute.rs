@@ -29,6 +29,7 @@ impl Node {
         if let Some((_, dropped)) = self.process.result.take() {
             env.checker.dropped_result(self.number, dropped.execution.next.is_some());
         }
+        self.check_supported(env);
         self.process.next = Some(block);
         self.execute_next(env);
     }
@@ -53,6 +54,7 @@ impl Node {
         let Some(executed) = self.result(env, &block) else {
             return;
         };
+        self.disturb_activation(env, &executed.execution.decision);
         let execution = Box::new(executed.execution.clone());
         self.process.result = Some((block, executed));
         self.feed(env, Input::Executed(execution, duration));
@@ -65,13 +67,13 @@ impl Node {
     /// Returns the result of a block. If execution fails, the node reports a violation and stops.
     fn result(&mut self, env: &mut Env, block: &Block) -> Option<Rc<Executed>> {
         let head = Rc::clone(self.head());
-        let executed = match env.ledger.cached(&head, block.header.id()) {
+        let executed = match env.ledger.cached(&head, block.header.id(), self.supported) {
             Some(known) => Rc::clone(known),
             None => {
                 let batch = |one: &BatchRef| self.disks.payload.batch(&one.id)?.batch();
                 let batches: Vec<_> = block.batches.iter().filter_map(batch).collect();
                 let setup = Rc::clone(&env.setup);
-                match env.ledger.execute(&head, block, &batches, setup.scheme.check()) {
+                match env.ledger.execute(&head, block, &batches, self.supported, setup.scheme.check()) {
                     Ok(executed) => executed,
                     Err(error) => {
                         env.checker.violation(
@@ -90,6 +92,14 @@ impl Node {
             env.inject("split-result");
             return Some(Rc::new(executed.corrupted(self.number)));
         }
+        let is_wrong = self.program.is_wrong_for(&block.header);
+        let executed = if is_wrong {
+            env.inject("wrong-result");
+            Rc::new(executed.corrupted(0))
+        } else {
+            executed
+        };
+        env.checker.computed(&executed.execution.decision, is_wrong);
         Some(executed)
     }
 

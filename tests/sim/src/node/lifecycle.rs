@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cybermesh_consensus::{Core, Start};
+use cybermesh_consensus::{Core, Halt, Start};
 use cybermesh_proto::consensus::{Block, Header};
 use cybermesh_proto::wire::Fixed;
 
@@ -127,6 +127,7 @@ impl Node {
         let nonce = Fixed(env.rng.array());
         let mut start = Start::first(&env.setup.genesis, Some(Fixed(self.key)), nonce, clock);
         start.config = env.config.clone();
+        start.config.supported = self.supported;
         start.record = self.disks.safety.found();
         start.synced_generation = self.disks.state.synced_generation();
         start.lost_store = self.disks.lost_store;
@@ -156,6 +157,11 @@ impl Node {
         if let Some(certified) = state.newest_certified() {
             start.certified = Some(Box::new((certified.decision.clone(), certified.certificate.clone())));
         }
+        start.diverged = state.newest_refuted().map(|(own, certified)| Halt::Diverged {
+            height: own.height,
+            own: own.hash(),
+            certified: certified.hash(),
+        });
         let certified = state.newest_certified().map_or_else(Default::default, |one| one.decision.height);
         let open = state.all_applied().filter(|applied| applied.block.header.height > certified);
         start.uncertified = open.map(|applied| applied.executed.execution.decision.clone()).collect();

@@ -117,11 +117,17 @@ impl Node {
 
     /// Gives the machine an input, and polls it after all other inputs of this instant.
     pub(super) fn feed_mempool(&mut self, env: &mut Env, input: Input) {
+        if self.process.needs_upgrade {
+            return;
+        }
         self.step_mempool(env, input);
         self.schedule_poll(env, env.now);
     }
 
     pub(super) fn poll_mempool(&mut self, env: &mut Env) {
+        if self.process.needs_upgrade {
+            return;
+        }
         self.step_mempool(env, Input::Poll);
         let mempool = self.mempool();
         mempool.polls.remove(&env.now);

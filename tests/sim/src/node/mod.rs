@@ -10,8 +10,10 @@ mod execute;
 mod lifecycle;
 mod mempool;
 mod network;
+mod program;
 mod prune;
 mod snapshot;
+mod upgrade;
 mod work;
 
 use std::cell::Cell;
@@ -22,7 +24,7 @@ use std::sync::Arc;
 use cybermesh_consensus::{Core, GossipLimiter, Input};
 use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::consensus::{BatchRef, Block};
-use cybermesh_proto::{BatchId, Epoch, Height, ItemId, TimeUs, View};
+use cybermesh_proto::{BatchId, Epoch, Height, ItemId, PROTOCOL_VERSION, Supported, TimeUs, View};
 
 use self::behaviour::{Behaviour, without_signer_recovery};
 use crate::disk::Disks;
@@ -32,6 +34,7 @@ use crate::setup::START_US;
 use crate::world::{Committees, Env};
 
 use mempool::Mempool;
+pub use program::Program;
 use snapshot::Joining;
 pub use work::Work;
 
@@ -65,6 +68,14 @@ pub struct Node {
     pub slow: (u64, u64),
     /// The height from which the node computes wrong results.
     pub diverges_from: Option<u64>,
+    /// The installed build.
+    pub program: Program,
+    /// The protocol versions of the installed release.
+    pub supported: Supported,
+    /// The range that the node reports, if it lies.
+    pub claims: Option<Supported>,
+    /// The newest version that the node has ever reported.
+    pub reported_max: u32,
     /// The downtime in µs after an injected failure of the next sync, if that failure is scheduled.
     pub fail_next_sync: Option<u64>,
     /// The duration in µs of a power cut that is scheduled for the next write of the safety record.
@@ -83,6 +94,8 @@ pub struct Node {
 #[derive(Default)]
 pub struct Process {
     pub(crate) committees: Committees,
+    /// Whether the program is too old for the current epoch.
+    pub(crate) needs_upgrade: bool,
     /// The fingerprints of the gossip that the node has seen, as in gossipsub's cache of duplicates.
     pub(crate) seen: BTreeSet<u64>,
     pub(crate) gossip_limiter: GossipLimiter,
@@ -138,6 +151,10 @@ impl Node {
             clock_us: (0, 0),
             slow: (1, 1),
             diverges_from: None,
+            program: Program::Right,
+            supported: Supported::up_to(PROTOCOL_VERSION),
+            claims: None,
+            reported_max: 0,
             fail_next_sync: None,
             cut_at_write: None,
             effects: 0,

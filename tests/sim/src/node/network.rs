@@ -98,6 +98,10 @@ impl Node {
     /// Gives the core a verified message. If the plan has gossip, the node first forwards the message as gossipsub does.
     fn deliver(&mut self, env: &mut Env, packet: &Rc<Packet>, input: Input) {
         let (Input::Message { message, .. } | Input::Relayed { message, .. }) = &input else { return };
+        if self.process.needs_upgrade {
+            // Such a core keeps nothing that it receives.
+            return self.feed(env, input);
+        }
         if env.plan.links.gossip && packet.kind.transport() == Transport::Gossip {
             if self.process.seen.insert(packet.fingerprint) {
                 self.read_clock(env);

@@ -67,6 +67,42 @@ impl Topology {
     }
 }
 
+/// A build with other results, and the operators' remedies. The nodes stay honest.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BadBuild {
+    /// The number of nodes that get the build.
+    pub count: usize,
+    /// The time at which each of them gets it.
+    pub at_ms: [u64; 2],
+    /// The first height with another result.
+    pub height: [u64; 2],
+    /// The possible distances between such heights, of which the seed selects one.
+    pub every: Vec<u64>,
+    /// The number of restarts before the repair, with either build and perhaps without the results.
+    pub attempts: [u64; 2],
+    /// The time of the repair, at least 1.5 s before healing.
+    pub repair_ms: [u64; 2],
+    /// Whether the repair is a rollback. Otherwise the nodes lose their results and keep their pledges.
+    pub rollback: bool,
+}
+
+/// Restarts with another release. Every node begins with a release that supports only the version of the genesis.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Install {
+    /// The affected nodes.
+    pub who: Target,
+    /// The newest protocol version of the release.
+    pub max: u32,
+    /// The newest version that the nodes report, if they lie.
+    pub claims: Option<u32>,
+    /// The time at which each node stops.
+    pub at_ms: [u64; 2],
+    /// The time until it starts again.
+    pub down_ms: [u64; 2],
+}
+
 /// A fault or an administrative action.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
@@ -273,6 +309,27 @@ pub enum Fault {
         who: Target,
         /// The first height with a wrong result.
         height: u64,
+    },
+    /// Some nodes get a build with other results.
+    BadBuild(BadBuild),
+    /// Some nodes get another release.
+    Install(Install),
+    /// The administrator proposes a protocol version until it is active.
+    Upgrade {
+        /// The version.
+        version: u32,
+        /// Whether the reports of a quorum are enough.
+        #[serde(default)]
+        force: bool,
+        /// The time of the first proposal.
+        at_ms: [u64; 2],
+    },
+    /// Nodes lose power or all links just after they have executed a block that activates a version.
+    AtActivation {
+        /// The chance of a fault at each such execution.
+        percent: u64,
+        /// The duration of the fault.
+        for_ms: [u64; 2],
     },
     /// The validators change.
     Reconfigure {

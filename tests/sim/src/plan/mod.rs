@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use crate::accounts::AGENTS;
 
-pub use fault::{Change, Fault, Storage, Target, Topology};
+pub use fault::{BadBuild, Change, Fault, Install, Storage, Target, Topology};
 pub use library::{all, named};
 
 /// The description of a run.

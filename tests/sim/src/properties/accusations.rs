@@ -42,7 +42,8 @@ impl Checker {
     /// Handles the halt of a core.
     pub fn halted(&mut self, node: u32, halt: &Halt, expected: bool) {
         self.note(format!("halt: {}", name(halt)));
-        if !expected {
+        let has_other_build = self.has_bad_build() && matches!(halt, Halt::Diverged { .. });
+        if !expected && !has_other_build {
             self.violation(node, "no-halt-without-cause", &format!("{halt:?}"));
         }
     }
@@ -61,13 +62,16 @@ impl Checker {
             Alarm::Clock(_) => "alarm: clock",
             Alarm::Uncertified(_) => "alarm: uncertified",
             Alarm::Contradicted(_) => "alarm: contradicted",
+            Alarm::Abstains(_) => "alarm: abstains",
         };
         self.note(text.to_owned());
         if *alarm == Alarm::SafetyRecordLost && self.honesty(node) == Honesty::Honest {
             self.violation(node, "no-fence-without-cause", "the node treats its intact record as lost");
         }
         // Nodes with wrong results count against f, so they cannot contradict an honest node.
-        if let Alarm::Contradicted(height) = alarm {
+        if let Alarm::Contradicted(height) | Alarm::Abstains(height) = alarm
+            && !self.has_bad_build()
+        {
             self.violation(node, "honest-results-are-not-contradicted", &format!("height {height}"));
         }
     }
@@ -115,7 +119,7 @@ fn name(halt: &Halt) -> String {
     match halt {
         Halt::Failed(what) => format!("{what:?}"),
         Halt::Diverged { .. } => "diverged".to_owned(),
-        Halt::ResultChanged { .. } => "result changed".to_owned(),
+        Halt::UpgradeNeeded { .. } => "upgrade needed".to_owned(),
         Halt::Invariant { rule, .. } => format!("invariant of R{rule}"),
     }
 }

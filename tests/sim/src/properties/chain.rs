@@ -128,7 +128,7 @@ impl Checker {
                     self.note("last block under load".to_owned());
                 }
             }
-            Some(first) if first != mine => {
+            Some(first) if first.0 != mine.0 || (first != mine && !self.has_bad_build()) => {
                 let what = format!("height {}: {first:?} and {mine:?}", header.height);
                 self.violation(node, "equal-results", &what);
             }
@@ -186,6 +186,7 @@ impl Checker {
             self.violation(node, "certified-chain", &what);
         }
         self.check_certified(node, decision.height);
+        self.adopt_for_history(node, hash);
     }
 
     fn check_certified(&mut self, node: u32, height: Height) {
@@ -193,6 +194,7 @@ impl Checker {
         let certified = self.chain.certified.get(&height).copied();
         if let (Some(applied), Some(certified)) = (applied, certified)
             && applied != certified
+            && !self.has_bad_build()
         {
             self.violation(
                 node,

@@ -132,7 +132,6 @@ impl Checker {
             Evidence::Proposals(pair) => (1, pair.first.statement.slot()),
             Evidence::Votes(pair) => (2, pair.first.statement.slot()),
             Evidence::Timeouts(pair) => (3, pair.first.statement.slot()),
-            Evidence::Attestations(pair) => (4, pair.first.statement.slot()),
             Evidence::Batches(pair) => (BATCHES, pair.first.statement.slot()),
         };
         if kind == BATCHES {

@@ -3,7 +3,7 @@
 //! The checker observes effects, disks and messages, not the internal decisions of a core. An *honest* node
 //! runs the production code and keeps its synced data. A node that lost its safety record must detect the
 //! loss, and must still satisfy the properties. A *faulty* node is Byzantine, rolled back, duplicated or
-//! computes wrong results, and is exempt.
+//! computes wrong results of its own, and is exempt. A node with a bad build is honest.
 
 mod accusations;
 mod agents;
@@ -11,6 +11,7 @@ mod attestations;
 mod batches;
 mod chain;
 mod evidence;
+mod history;
 mod payload;
 mod progress;
 mod retention;
@@ -31,6 +32,7 @@ use attestations::Attestations;
 use batches::Batches;
 use chain::Chain;
 use evidence::Equivocations;
+use history::Histories;
 use payload::Payload;
 use progress::Progress;
 use retention::ReceivedQcs;
@@ -92,6 +94,8 @@ pub struct Checker {
     /// The highest floor of any honest node.
     floor: Height,
     chain: Chain,
+    /// The results of all builds, if the plan has a bad build.
+    histories: Option<Histories>,
     slots: Slots,
     attestations: Attestations,
     equivocations: Equivocations,
@@ -121,6 +125,7 @@ impl Checker {
             leapt: None,
             floor: Height::ZERO,
             chain: Chain::default(),
+            histories: None,
             slots: Slots::default(),
             attestations: Attestations::default(),
             equivocations: Equivocations::default(),

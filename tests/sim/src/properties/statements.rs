@@ -92,12 +92,18 @@ impl Checker {
             }
             Outbound::Attestation(attestation) => {
                 let statement = &attestation.statement;
-                self.check_slot(node, key, ATTESTATION, statement);
+                if !self.has_bad_build() {
+                    self.check_slot(node, key, ATTESTATION, statement);
+                }
+                if let Some(interned) = committees.get(statement.epoch) {
+                    self.count_for_history(node, statement, interned.committee.quorum());
+                }
                 self.attestations.sent(node, attestation, committees);
                 let view = statement.view;
                 self.check_persisted(node, disks, (statement.epoch, view), "attestation", |record| {
                     let last = record.last_attestation.as_ref();
                     last.is_some_and(|last| last.statement.view >= view)
+                        && record.pledge.as_ref().is_some_and(|pledge| pledge.top() >= statement.height)
                         && record.lock_view >= view
                         && record.high_qc.view >= view
                 });

@@ -18,8 +18,8 @@ use super::trace::Trace;
 use crate::costs::Meter;
 use crate::ledger::Ledger;
 use crate::net::{Kind, Network, Packet, PacketCache, QcHider, Route};
-use crate::node::Work;
-use crate::plan::{Change, Plan, Storage};
+use crate::node::{Program, Work};
+use crate::plan::{Change, Install, Plan, Storage};
 use crate::properties::Checker;
 use crate::setup::Setup;
 
@@ -97,6 +97,37 @@ pub enum Injection {
     StorageError(u32, u64),
     /// The administrator changes the validator set. The number selects the validator that leaves.
     Reconfigure(Change, u64),
+    /// Operators change the builds of some nodes.
+    Operate(Operation),
+    /// A step of an upgrade.
+    Upgrade(UpgradeStep),
+}
+
+/// A step of an upgrade.
+#[derive(Clone, Debug)]
+pub enum UpgradeStep {
+    /// A node restarts with another release.
+    Install(u32, Install),
+    /// A node reports its range unless the state has it. The step repeats.
+    Report(u32),
+    /// The administrator proposes a version, by force with the flag. The step repeats until the version is active.
+    Propose(u32, bool),
+    /// A node has entered the first epoch of this version.
+    Check(u32),
+}
+
+/// A step of the operators.
+#[derive(Clone, Debug)]
+pub enum Operation {
+    /// These nodes restart with another build.
+    Install(Vec<u32>, Program),
+    /// These nodes restart with another build and without their results. With the flag, they keep their certificates.
+    Reinstall(Vec<u32>, Program, bool),
+    /// These nodes stop and get the build of the certified history. With the flag, they are rolled back. Without it,
+    /// they lose their results.
+    Repair(Vec<u32>, bool),
+    /// A repaired node starts.
+    Resume(u32),
 }
 
 /// The state that all nodes share.

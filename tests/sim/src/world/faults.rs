@@ -5,7 +5,7 @@ use std::rc::Rc;
 use cybermesh_mempool::DiskSpace;
 
 use super::World;
-use super::env::{Event, Injection};
+use super::env::{Event, Injection, UpgradeStep};
 use crate::byzantine::behaviour;
 use crate::net::QcHider;
 use crate::node::Node;
@@ -27,6 +27,7 @@ impl World {
         // Faults that count against f draw first, so that they get distinct nodes.
         let (counted, others): (Vec<_>, Vec<_>) = faults.into_iter().partition(counts);
         counted.into_iter().chain(others).for_each(|fault| self.plan_fault(fault, &mut drawn));
+        self.plan_reports();
     }
 
     fn draw(&mut self, who: &Target, drawn: &mut DrawnNodes) -> Vec<u32> {
@@ -50,7 +51,7 @@ impl World {
         }
     }
 
-    fn at(&mut self, ms: [u64; 2], injection: Injection) {
+    pub(super) fn at(&mut self, ms: [u64; 2], injection: Injection) {
         let at = self.env.rng.range(ms.map(|ms| ms * 1_000)).max(1);
         self.env.after(at, Event::Injection(injection));
     }
@@ -126,6 +127,16 @@ impl World {
                 let number = self.env.rng.below(1_000);
                 self.at(at_ms, Injection::Reconfigure(change, number));
             }
+            Fault::BadBuild(plan) => self.plan_bad_build(&plan),
+            Fault::Install(plan) => {
+                let nodes = self.draw(&plan.who, drawn);
+                self.plan_install(nodes, &plan);
+            }
+            Fault::Upgrade { version, force, at_ms } => {
+                self.at(at_ms, Injection::Upgrade(UpgradeStep::Propose(version, force)));
+            }
+            // The nodes inject this fault themselves.
+            Fault::AtActivation { .. } => {}
             other => self.plan_counted(other, drawn),
         }
     }
@@ -226,7 +237,7 @@ impl World {
         self.env.inject("drift");
     }
 
-    fn draw_part(&mut self, apart: usize) -> Vec<u32> {
+    pub(super) fn draw_part(&mut self, apart: usize) -> Vec<u32> {
         let n = self.env.n;
         let size = if apart == 0 { self.env.rng.between(1, n as u64 / 2) as usize } else { apart };
         let mut nodes: Vec<u32> = (0..n as u32).collect();
@@ -300,6 +311,8 @@ impl World {
                 self.env.checker.all_clocks_jumped(clock.unwrap_or_default());
             }
             Injection::Reconfigure(change, number) => self.reconfigure(change, number),
+            Injection::Operate(operation) => self.operate(operation),
+            Injection::Upgrade(step) => self.upgrade(step),
             Injection::StorageError(node, down) => {
                 self.nodes[node as usize].fail_next_sync = Some(down.max(1))
             }

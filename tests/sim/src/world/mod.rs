@@ -4,6 +4,7 @@
 //! result depends on the wall clock, threads or hash-map order.
 
 mod agents;
+mod bad_build;
 mod clients;
 mod committees;
 mod disk_space;
@@ -11,9 +12,10 @@ mod env;
 mod faults;
 mod queue;
 mod trace;
+mod upgrades;
 
 pub use committees::{Committees, Interned};
-pub use env::{Env, Event, Injection, micros};
+pub use env::{Env, Event, Injection, Operation, UpgradeStep, micros};
 pub use trace::Trace;
 
 use core::time::Duration;
@@ -25,6 +27,7 @@ use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::planted::Fault;
+use cybermesh_proto::protocol::support_in_this_thread;
 
 use self::agents::Fleet;
 use self::clients::Clients;
@@ -44,6 +47,9 @@ use crate::setup::{Shape, setup};
 const EVENTS_MAX: u64 = 5_000_000;
 /// The event limit per pair of nodes, for large clusters. Each decision needs two all-to-all rounds.
 const EVENTS_OF_PAIR_MAX: u64 = 2_500;
+
+/// The checker and the shared caches verify all test versions. Cores and executors have the ranges of their nodes.
+const VERSION_MAX: u32 = 19;
 
 /// The complete state of a run.
 pub struct World {
@@ -65,6 +71,7 @@ impl World {
     /// Builds the cluster, and schedules its start, faults and load.
     #[must_use]
     pub fn new(plan: &Plan, seed: u64, options: Options) -> Self {
+        support_in_this_thread(VERSION_MAX);
         let mut plan = plan.clone();
         let mut rng = Rng::chacha(seed);
         let n = *rng.pick(&plan.nodes);
@@ -227,7 +234,8 @@ impl World {
     fn is_quiescent(&mut self) -> bool {
         let Some(goal) = self.goal else {
             let over = self.env.now >= self.env.plan.load_until_ms() * 1_000
-                && self.env.checker.decided_after_healing();
+                && self.env.checker.decided_after_healing()
+                && !self.awaits_upgrade();
             if over && self.clients.items().all(|one| self.env.checker.is_final(one)) {
                 self.goal = Some(self.env.checker.height());
             }

@@ -33,6 +33,16 @@ pub(super) fn height(text: &str) -> Result<u64, Problem> {
 #[derive(Serialize, ToSchema)]
 pub(super) struct Status {
     version: String,
+    /// The version with the start of the program's build id.
+    build: String,
+    /// The active protocol version.
+    protocol: u32,
+    /// The oldest protocol version that the program can run.
+    protocol_min: u32,
+    /// The newest protocol version that the program can run.
+    protocol_max: u32,
+    /// The height from which the node attests nothing, because it has attested another result there, or 0.
+    abstains: u64,
     /// The genesis hash.
     chain: String,
     /// `ready`, `waiting` or `halted`.
@@ -85,6 +95,11 @@ pub(super) async fn status(State(app): State<Arc<AppState>>) -> Json<Status> {
             pb::NodeState::Unspecified => "unknown",
         },
         version: status.version,
+        build: status.build,
+        protocol: status.protocol,
+        protocol_min: status.protocol_min,
+        protocol_max: status.protocol_max,
+        abstains: status.abstains,
         chain: app.reads.engine.genesis.chain().to_string(),
         reason: status.reason,
         epoch: status.epoch,

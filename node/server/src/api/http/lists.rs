@@ -188,7 +188,7 @@ pub(super) async fn rules(
     let from = from.transpose()?;
     let subject = match (kind, value) {
         (Some(kind), Some(value)) => {
-            rights.set_object(format!("{kind} {value}"));
+            rights.set_object(format!("{kind} {}", rows::nameless(&value)));
             let invalid = || Problem::argument("kind and value are not a valid subject");
             Some(Subject::parse(&kind, &value).ok_or_else(invalid)?)
         }

@@ -37,6 +37,7 @@ use super::feed::{EVENTS, FeedCursor, FeedEntry, FeedPage};
 use super::search::time_ms;
 use crate::access::{Grants, Rights};
 use crate::api::budget::Account;
+use crate::api::rows::nameless;
 use crate::api::search::filter::{normalize_subject, parse_position, severity_rank};
 use crate::api::{needs, search};
 
@@ -247,7 +248,9 @@ async fn open(
         Ok::<_, Problem>(format!("{kind}:{value}"))
     });
     let params = StreamQuery { entity: entity.transpose()?, ..params };
-    let filters = [&params.topic, &params.entity, &params.correlation, &params.r#type];
+    let entity = params.entity.as_deref().and_then(|entity| entity.split_once(':'));
+    let entity = entity.map(|(kind, value)| format!("{kind}:{}", nameless(value)));
+    let filters = [&params.topic, &entity, &params.correlation, &params.r#type];
     let filters = filters.into_iter().flatten().cloned().collect::<Vec<_>>().join(" ");
     rights.set_object(filters.clone());
     let certified = app.reads.engine.certified.clone();

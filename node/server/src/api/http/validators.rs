@@ -20,6 +20,7 @@ use super::views::{self, AsOf, Json, RowProof, base64};
 use crate::access::Rights;
 use crate::api::peer_reply;
 use crate::api::reads::{ClientView, Cost};
+use crate::program::PROGRAM;
 
 /// The validators of the newest decision.
 #[derive(Serialize, ToSchema)]
@@ -55,6 +56,10 @@ struct Link {
     state: &'static str,
     rtt_ms: Option<f64>,
     error: Option<String>,
+    /// The validator's build, such as `0.1.0+5f3a9c01`.
+    build: Option<String>,
+    /// The protocol versions that the build can run, such as `17 to 18`.
+    supports: Option<String>,
 }
 
 /// A page of certified epoch changes in base64.
@@ -117,7 +122,10 @@ fn link(peer: Option<&PeerState>, is_self: bool) -> Link {
     };
     let rtt_ms = open.and_then(|link| link.round_trip).map(|time| time.as_secs_f64() * 1000.0);
     let error = peer.map(|peer| peer_reply(peer.clone()).last_error).filter(|text| !text.is_empty());
-    Link { state, rtt_ms, error }
+    let program = if is_self { Some(&*PROGRAM) } else { open.and_then(|link| link.program.as_ref()) };
+    let (build, supports) =
+        program.map(|program| (program.build.clone(), program.supported.to_string())).unzip();
+    Link { state, rtt_ms, error, build, supports }
 }
 
 /// The query parameters of a page of epoch changes.

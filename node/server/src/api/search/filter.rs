@@ -13,6 +13,7 @@ use cybermesh_state::ItemPosition;
 use cybermesh_state::search::{Condition, Query, Table, events};
 
 use crate::api::reads::ClientView;
+use crate::api::rows::nameless;
 use crate::chain::ReadError;
 
 /// A repeated field has at most 32 values, because a search compares each with each value of a dictionary.
@@ -73,17 +74,21 @@ pub(in crate::api) fn times(since_ms: u64, until_ms: u64) -> Result<Range<u64>, 
 /// Names a filter for the audit log. The times come first, because the log cuts off the end of a long text.
 pub(super) fn describe(filter: &pb::Filter) -> String {
     let time = |ms: u64| if ms == 0 { String::new() } else { utc_from_ms(ms) };
+    let labels = filter.labels.iter().map(|label| {
+        let (name, value) = label.split_once('=').unwrap_or(("", label));
+        format!("{name}={}", nameless(value))
+    });
     let fields = [
         ("since", time(filter.since_ms)),
         ("until", time(filter.until_ms)),
-        ("subject", format!("{} {}", filter.kind, filter.value).trim().to_owned()),
+        ("subject", format!("{} {}", filter.kind, nameless(&filter.value)).trim().to_owned()),
         ("case", filter.correlation_id.clone()),
         ("producer", filter.producers.join(",")),
         ("type", filter.types.join(",")),
         ("severity", if filter.severity == 0 { String::new() } else { filter.severity.to_string() }),
         ("outcome", filter.outcomes.join(",")),
-        ("resource", filter.resource.clone()),
-        ("label", filter.labels.join(",")),
+        ("resource", nameless(&filter.resource).to_owned()),
+        ("label", Vec::from_iter(labels).join(",")),
     ];
     let set = fields.iter().filter(|(_, value)| !value.is_empty());
     set.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>().join(", ")

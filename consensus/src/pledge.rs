@@ -1,0 +1,136 @@
+//! The pledge keeps a validator to one history of results (R18).
+//!
+//! A new program or a damaged state can give a block another result than the validator has attested. Votes are
+//! unaffected, but a second attestation could help to certify a second history.
+//!
+//! ```text
+//!   decided results ── … ── base ──┬── early result of view 7
+//!                                  └── early result of view 9      at most one of their blocks is ever decided
+//! ```
+//!
+//! # Why certificates never conflict
+//!
+//! A result *extends* itself and the results in its chain of `previous` hashes. Two certificates *conflict* if
+//! neither result extends the other. *Claim:* a conflict needs a cleared pledge (`cybermesh rollback`), a lost safety
+//! record, or more than f liars.
+//!
+//! Take the conflicting certificates C1 and C2 with the least sum of the times of their last signatures. Both have one
+//! committee, or else an earlier certificate that ends an epoch would conflict too. So an honest validator signed
+//! both: s1 for C1, and later s2 for C2. A certified block is decided (R7), so s1 and s2 name decided blocks.
+//!
+//! The pledge *covers* s1 if its base extends s1, or if s1 is one of its early results. The pledge covers s1 when s1
+//! leaves (R8), and only a later epoch clears the pledge. While the local results keep the pledge, each new
+//! attestation of a decided block lies on one chain with s1, and the pledge still covers s1. The same is true after a
+//! certificate that extends s1 has released the validator. Since s2 conflicts with s1, a certificate C3 that does
+//! not extend s1 released the validator before s2. C3 is at least as high as s1, so C3 conflicts with C1. C3 was
+//! complete before C2, which contradicts the choice of the pair.
+//!
+//! Skipping only the attestation that differs from the newest one is too weak: the validator would sign the lower and
+//! the higher results of the second history, and a certificate covers all lower heights.
+//!
+//! # Why one program never waits for ever
+//!
+//! A validator that has lost results attests nothing until it has executed the base again. The block of the base was
+//! decided when the validator signed, so a starting core decides that block without further proof. Otherwise a power
+//! cut of all nodes could leave an anchor that too few validators attest, and no block would follow.
+
+use cybermesh_proto::consensus::AttestationStatement;
+use cybermesh_proto::wire::List;
+use cybermesh_proto::{BlockId, DecisionHash, Height, View};
+use serde_tuple::{Deserialize_tuple, Serialize_tuple};
+
+/// A validator attests at most 4 early results of one height, which keeps the record small. A further sibling needs
+/// a further failed view, and is attested once it is decided.
+const EARLY_MAX: usize = 4;
+
+/// The results for which the attestations of a validator vouch.
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Pledge {
+    /// The height of the *base*: the highest result of a decided block that an attestation names or builds on.
+    pub height: Height,
+    /// The block of the base.
+    pub block: BlockId,
+    /// The hash of the base.
+    pub decision: DecisionHash,
+    /// The attested early results of the next height, each with the view of its block.
+    pub early: List<(View, DecisionHash), EARLY_MAX>,
+}
+
+/// The relation of the local results to the pledge.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Standing {
+    /// The local results keep the pledge, or no pledge binds the validator.
+    Free,
+    /// The node has not executed the base again.
+    Behind,
+    /// The local result at the height of the base is another one.
+    OtherBase(Height),
+    /// The local result at this height differs from the attested early result of the same block.
+    OtherEarly(Height),
+}
+
+impl Standing {
+    /// R18: returns whether the validator may attest its result of this height.
+    pub(crate) fn permits(self, height: Height) -> bool {
+        // R18
+        match self {
+            Self::Free => true,
+            Self::Behind | Self::OtherBase(_) => false,
+            Self::OtherEarly(changed) => height < changed,
+        }
+    }
+
+    /// Returns the height at which the local result is known to differ.
+    pub(crate) fn changed(self) -> Option<Height> {
+        match self {
+            Self::Free | Self::Behind => None,
+            Self::OtherBase(height) | Self::OtherEarly(height) => Some(height),
+        }
+    }
+}
+
+impl Pledge {
+    /// Returns the highest pledged height. A certificate at or above this height releases the validator.
+    #[must_use]
+    pub fn top(&self) -> Height {
+        if self.early.is_empty() { self.height } else { self.height.next() }
+    }
+
+    /// Returns whether this hash is the base or an early result.
+    pub(crate) fn names(&self, decision: DecisionHash) -> bool {
+        self.decision == decision || self.early.iter().any(|(_, early)| *early == decision)
+    }
+
+    /// Compares the pledge with the local results at the height of the base and at the next height.
+    pub(crate) fn standing(
+        &self,
+        base: Option<DecisionHash>,
+        next: Option<&AttestationStatement>,
+    ) -> Standing {
+        let Some(base) = base else { return Standing::Behind };
+        if base != self.decision {
+            return Standing::OtherBase(self.height);
+        }
+        match next {
+            Some(next)
+                if self.early.iter().any(|(view, hash)| *view == next.view && *hash != next.decision) =>
+            {
+                Standing::OtherEarly(next.height)
+            }
+            _ => Standing::Free,
+        }
+    }
+
+    /// Adds the pledge of one more attestation, which R18 permits. Returns `None` for one early result too many.
+    pub(crate) fn with(&self, added: Self) -> Option<Self> {
+        if added.height < self.height {
+            return Some(self.clone());
+        }
+        if added.decision != self.decision {
+            return Some(added);
+        }
+        let new = added.early.iter().filter(|early| !self.early.contains(early));
+        let early = List::new(self.early.iter().chain(new).copied().collect())?;
+        Some(Self { early, ..added })
+    }
+}

@@ -1,0 +1,39 @@
+{{- $own := .Values.networkPolicy }}
+{{- $validators := include "labels" (list . "validator") }}
+{{- $all := dict "matchLabels" (dict "app.kubernetes.io/name" "cybermesh" "app.kubernetes.io/instance" .Release.Name) }}
+{{- $clients := append $own.clients (dict "podSelector" $all) }}
+{{- range .Values.agent.machines }}{{ $clients = append $clients (dict "ipBlock" (dict "cidr" .)) }}{{ end }}
+# A rule with an empty list of peers would admit everyone, so such a rule is left out.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: {{ .Release.Name }}}
+spec:
+  podSelector: {{ toJson $all }}
+  policyTypes: [Ingress]
+  ingress: [{{ with $own.monitoring }}{from: {{ toJson . }}, ports: [{port: 7403}]}{{ end }}]
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: {{ .Release.Name }}-validators}
+spec:
+  podSelector: {matchLabels: {{ $validators }}}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - {from: [{podSelector: {matchLabels: {{ $validators }}}}], ports: [{port: 7400}]}
+    - {from: {{ toJson $clients }}, ports: [{port: 7401}, {port: 7402}]}
+  egress:
+    - {to: [{podSelector: {matchLabels: {{ $validators }}}}], ports: [{port: 7400}]}
+    - {ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]}
+    {{- range $own.egress }}
+    - {{ toJson . }}
+    {{- end }}
+{{- with $own.detectors }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: {{ $.Release.Name }}-gateway}
+spec:
+  podSelector: {matchLabels: {{ include "labels" (list $ "gateway") }}}
+  policyTypes: [Ingress]
+  ingress: [{from: {{ toJson . }}, ports: [{port: {{ $.Values.gateway.port }}}]}]
+{{- end }}

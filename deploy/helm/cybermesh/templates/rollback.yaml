@@ -1,0 +1,22 @@
+{{- with .Values.rollback }}
+apiVersion: v1
+kind: Pod
+metadata: {name: {{ . }}-rollback}
+spec:
+  {{- include "unprivileged" $ | nindent 2 }}
+  restartPolicy: Never
+  tolerations: {{ toJson $.Values.validators.tolerations }}
+  # The disk is attached to the validator's machine.
+  affinity:
+    podAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: {{ . }}}}}
+  containers:
+    - name: rollback
+      {{- include "program" $ | nindent 6 }}
+      args: [rollback, --home, /data/node, --yes]
+      volumeMounts: [{name: data, mountPath: /data}, {name: secret, mountPath: /secret, readOnly: true}]
+  volumes:
+    - {name: data, persistentVolumeClaim: {claimName: data-{{ . }}}}
+    - {name: secret, secret: {secretName: {{ . }}, defaultMode: 288}}
+{{- end }}

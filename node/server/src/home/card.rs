@@ -1,0 +1,268 @@
+//! Cards: the public files from which a chain is made, so that no private key leaves its machine.
+//!
+//! A card is JSON with a node's name, network, address and public keys. Each of the four validator keys signs all of
+//! it. The TLS key signs a certificate request that names the validator's kid. A card thus proves that one party has
+//! all five keys, but not who that party is.
+//!
+//! ```text
+//!   FOLDER/public/genesis.cbor     every machine gets this folder, which has no secret
+//!   FOLDER/public/ca.crt           the CA; the genesis has the hash of this file as its nonce
+//!   FOLDER/public/NAME.card        the card of each node
+//!   FOLDER/public/NAME.tls.crt     the certificate for the TLS key of that card
+//! ```
+//!
+//! The [other files](super::cluster) of the folder stay with the administrator who has combined the cards.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use cybermesh_keys::{KeyRole, PublicKeys};
+use cybermesh_proto::Code;
+use cybermesh_proto::consensus::Validator;
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::keys::{Algorithm, KeyList};
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_service::SetupError;
+use cybermesh_service::tls::TlsSettings;
+use rcgen::PublicKeyData as _;
+use rustls::pki_types::ServerName;
+use serde::{Deserialize, Serialize};
+
+use super::authority::{self, Authority};
+use super::cluster::{Founders, check_file_name, found_chain, invalid_genesis};
+use super::layout::{self, Data, GENESIS, KEY, TLS, UNUSED};
+use super::make::{in_new_folder, new_keys};
+use super::open_keys::open_keys;
+use super::plan::{ClusterPlan, KeyProtection, NodePlan, ProducerPlan};
+
+/// The part of a cluster's folder that every machine gets.
+pub const PUBLIC: &str = "public";
+/// A card may have 64 KiB. Its keys and signatures take 19 KB.
+const CARD_BYTES_MAX: usize = 64 * 1024;
+const VERSION: u32 = 1;
+
+/// The place of a node in its network.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CardPlan {
+    /// The name of the validator.
+    pub name: String,
+    /// The name of the network.
+    pub network: String,
+    /// The host at which peers and clients reach the node.
+    pub host: String,
+    /// The first of the node's four ports.
+    pub port: u16,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CardFile {
+    version: u32,
+    node: CardPlan,
+    keys: PublicKeys,
+    tls_request: String,
+    /// One signature for each key, in hex.
+    signatures: Vec<String>,
+}
+
+/// A card whose signatures are verified.
+pub struct Card {
+    file: PathBuf,
+    bytes: Vec<u8>,
+    tls_key: rcgen::PublicKey,
+    /// The host that the certificate names, unless it is loopback.
+    host: Option<String>,
+    /// The name and addresses of the node.
+    pub node: NodePlan,
+    /// The kid of the validator.
+    pub kid: String,
+    pub(super) validator: Validator,
+}
+
+impl CardPlan {
+    fn node(&self) -> Result<NodePlan, SetupError> {
+        check_file_name(&self.name)?;
+        let bracketed = self.host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let is_host = ServerName::try_from(bracketed.unwrap_or(&self.host)).is_ok()
+            && bracketed.is_some() == self.host.contains(':');
+        if !is_host || !(1..=u16::MAX - 3).contains(&self.port) {
+            let note = "a host is a name, an IPv4 address or an IPv6 address in brackets, and a node needs four ports";
+            return Err(SetupError::new(Code::ConfigField, "the host or the port is invalid", note));
+        }
+        let local = NodePlan { name: self.name.clone(), ..NodePlan::local(0, self.port) };
+        Ok(local.at_host(&self.host).with_public_api())
+    }
+
+    /// Returns the host in one spelling, or `None` for loopback, which the nodes of one machine share.
+    fn own_host(&self) -> Option<String> {
+        let host = self.host.trim_matches(['[', ']', '.']).to_ascii_lowercase();
+        match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
+            Ok(address) => (!address.is_loopback()).then(|| address.to_string()),
+            Err(_) => (host != "localhost").then_some(host),
+        }
+    }
+}
+
+impl CardFile {
+    fn statement(&self) -> Result<Vec<u8>, serde_json::Error> {
+        serde_json::to_vec(&("card", self.version, &self.node, &self.keys, &self.tls_request))
+    }
+}
+
+impl Card {
+    /// Reads and verifies a card of this network.
+    pub fn read(file: &Path, network: &str) -> Result<Self, SetupError> {
+        let invalid = |note: &str| refused(file, Code::CardInvalid, note);
+        let malformed = |error| invalid(&format!("the file is not a card: {error}"));
+        let bytes = layout::read(file, CARD_BYTES_MAX)?;
+        let card: CardFile = serde_json::from_slice(&bytes).map_err(malformed)?;
+        if card.version != VERSION {
+            return Err(invalid(&format!(
+                "the card has version {}, but this program reads {VERSION}",
+                card.version
+            )));
+        }
+        let statement = card.statement().map_err(malformed)?;
+        let signatures = card.signatures.iter().map(hex::decode).collect::<Result<Vec<_>, _>>();
+        if !signatures.is_ok_and(|signatures| card.keys.are_possessed(&statement, &signatures)) {
+            return Err(invalid("the card was altered, or one of its keys has not signed it"));
+        }
+        let tls_key = authority::requested_key(&card.tls_request, &card.keys.kid);
+        let tls_key = tls_key.ok_or_else(|| invalid("the TLS key has not signed for this validator"))?;
+        let node = card.node.node().map_err(|error| invalid(&error.refusal.note))?;
+        let validator = card.keys.validator(&node.name).map_err(|error| invalid(&error.to_string()))?;
+        if card.node.network != network {
+            let note =
+                format!("{} belongs to the network {}, not to {network}", node.name, card.node.network);
+            return Err(refused(file, Code::CardOtherNetwork, note));
+        }
+        let host = card.node.own_host();
+        Ok(Self { file: file.to_owned(), bytes, tls_key, host, node, kid: card.keys.kid, validator })
+    }
+
+    /// Returns the files of a node in a public folder: its card and its certificate.
+    pub(super) fn files(public: &Path, name: &str) -> (PathBuf, PathBuf) {
+        (public.join(format!("{name}.card")), public.join(format!("{name}.tls.crt")))
+    }
+
+    /// Writes the card and a new certificate into a public folder.
+    fn publish(&self, public: &Path, authority: &Authority) -> Result<(), SetupError> {
+        let (card, certificate) = Self::files(public, &self.node.name);
+        layout::replace_public(&certificate, authority.certify(&self.tls_key, &self.node)?.as_bytes())?;
+        layout::replace_public(&card, &self.bytes)
+    }
+}
+
+pub(super) fn refused(file: &Path, code: Code, note: impl Into<String>) -> SetupError {
+    SetupError::new(code, format!("the card {} is refused", file.display()), note)
+}
+
+/// Writes the card of a home. The function creates the keys that the home lacks, and keeps the others.
+pub fn make_card(
+    home: &Path,
+    plan: &CardPlan,
+    protection: &KeyProtection,
+    out: &Path,
+) -> Result<Card, SetupError> {
+    plan.node()?;
+    let file = home.join(KEY);
+    let keys = if file.exists() {
+        open_keys(&file, || Ok::<_, SetupError>(protection.passphrase().to_owned()))?
+    } else {
+        let (keys, _) = new_keys(&file, KeyRole::Validator, Algorithm::MlDsa44, protection)?;
+        layout::make_folder(&Data::of(home).folder)?;
+        layout::replace_public(&home.join(UNUSED), b"the keys of this home have never signed\n")?;
+        keys
+    };
+    let unusable = |error| SetupError::key(&file, error);
+    let unwritable = |error: serde_json::Error| SetupError::file(out, &error.into());
+    let public = PublicKeys::of(&keys).map_err(unusable)?;
+    let tls_request = authority::request(&TlsSettings::in_directory(&home.join(TLS)).key, &public.kid)?;
+    let mut card =
+        CardFile { version: VERSION, node: plan.clone(), keys: public, tls_request, signatures: Vec::new() };
+    let signatures = keys.prove_possession(&card.statement().map_err(unwritable)?).map_err(unusable)?;
+    card.signatures = signatures.iter().map(hex::encode).collect();
+    layout::replace_public(
+        out,
+        (serde_json::to_string_pretty(&card).map_err(unwritable)? + "\n").as_bytes(),
+    )?;
+    Card::read(out, &plan.network)
+}
+
+/// Makes a chain of these cards in a folder that is missing or empty. The nodes, administrators and producers of
+/// `plan` do not count. A failure leaves no files behind.
+pub fn combine_cards(
+    folder: &Path,
+    plan: ClusterPlan,
+    cards: &[Card],
+    administrators: Vec<KeyList>,
+    producers: Vec<(KeyList, ProducerPlan)>,
+) -> Result<TrustedGenesis, SetupError> {
+    check_distinct(cards)?;
+    let plan = ClusterPlan { nodes: cards.iter().map(|card| card.node.clone()).collect(), ..plan };
+    let validators = cards.iter().map(|card| card.validator.clone()).collect();
+    let public = folder.join(PUBLIC);
+    in_new_folder(folder, || {
+        let (genesis, authority) =
+            found_chain(folder, &plan, Founders { validators, administrators, producers })?;
+        let authority = authority.ok_or_else(|| invalid_genesis("no card was given"))?;
+        in_new_folder(&public, || {
+            layout::replace_public(&public.join(GENESIS), &encode_canonical(genesis.genesis()))?;
+            layout::replace_public(
+                &TlsSettings::in_directory(&public).authority,
+                authority.certificate.as_bytes(),
+            )?;
+            cards.iter().try_for_each(|card| card.publish(&public, &authority))
+        })?;
+        Ok(genesis)
+    })
+}
+
+/// Refuses a card that shares its name, its address, its host or a key with an earlier card. A certificate names no
+/// port, so a second card with one host could pose as the first.
+fn check_distinct<'a>(cards: impl IntoIterator<Item = &'a Card>) -> Result<(), SetupError> {
+    let mut owners = BTreeMap::new();
+    for card in cards {
+        let Validator { ed25519, ml_dsa_65, ml_dsa_44, libp2p, .. } = &card.validator;
+        let keys: [&[u8]; 5] = [&ed25519.0, &ml_dsa_65.0, &ml_dsa_44.0, &libp2p.0, card.tls_key.der_bytes()];
+        let places = [("the name", card.node.name.as_bytes()), ("the address", card.node.address.as_bytes())];
+        let host = card.host.as_ref().map(|host| ("the host", host.as_bytes()));
+        for claim in places.into_iter().chain(host).chain(keys.map(|key| ("a key", key))) {
+            if let Some(owner) = owners.insert(claim, &card.file) {
+                let note = format!("{} repeats {} of {}", card.node.name, claim.0, owner.display());
+                return Err(refused(&card.file, Code::CardDuplicate, note));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Adds a card with a new certificate to the public folder of a chain. The card replaces one with the same name and
+/// the same validator keys, and must be distinct from all others.
+pub fn certify_card(
+    public: &Path,
+    genesis: &TrustedGenesis,
+    file: &Path,
+    authority: &Authority,
+) -> Result<Card, SetupError> {
+    let network = genesis.genesis().network.as_str();
+    let card = Card::read(file, network)?;
+    let (earlier, _) = Card::files(public, &card.node.name);
+    if earlier.exists() && Card::read(&earlier, network)?.validator != card.validator {
+        let note = format!("{} has other keys in {}", card.node.name, earlier.display());
+        return Err(refused(file, Code::CardDuplicate, note));
+    }
+    let unreadable = |error| SetupError::file(public, &error);
+    let mut others = Vec::new();
+    for entry in fs::read_dir(public).map_err(unreadable)? {
+        let path = entry.map_err(unreadable)?.path();
+        if path != earlier && path.extension().is_some_and(|extension| extension == "card") {
+            others.push(Card::read(&path, network)?);
+        }
+    }
+    check_distinct(others.iter().chain([&card]))?;
+    card.publish(public, authority).map(|()| card)
+}

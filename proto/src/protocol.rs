@@ -1,0 +1,172 @@
+//! The versions of the protocol, each with one table of rules and limits.
+//!
+//! A program supports a range of versions, and governance selects the version of an epoch. A rule reads only the
+//! table of its block's or batch's epoch, so installing a program changes no behaviour.
+//!
+//! A released table never changes. A new rule gets a new field, whose value in the older tables keeps their behaviour.
+//! A constant in [`crate::limits`] or in the executor must move here before its value can change.
+
+use core::fmt;
+
+use serde_tuple::{Deserialize_tuple, Serialize_tuple};
+
+use crate::refusal::ensure;
+use crate::{Code, Refusal};
+
+/// The newest released version. A new chain begins with it.
+pub const PROTOCOL_VERSION: u32 = Protocol::RELEASED.version;
+
+/// The rules and limits of one version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Protocol {
+    /// The version.
+    pub version: u32,
+    /// The size of an agent's event in a batch.
+    pub agent_event_bytes_max: usize,
+    /// The age from which an event is late, even if the parameter `max_age_ms` is higher.
+    pub late_after_ms_max: u64,
+    /// Whether the row of a log report keeps the size of the log.
+    pub keeps_log_size: bool,
+    /// The longest validity of a governance transaction, in heights. The state keeps its id that long to detect replays.
+    pub valid_heights_max: u64,
+    /// The longest overlap of a key with its successor, in heights.
+    pub overlap_heights_max: u64,
+    /// The number of administrator sets within the heights that a batch may refer to.
+    pub administrator_sets_max: usize,
+    /// The number of a tenant's readers, counting removed ones, because each change reads them all.
+    pub reader_rows_max: usize,
+    /// The number of rules and proposals that end in one block, so that a mass expiry cannot delay the block.
+    pub expiries_max: usize,
+    /// The number of rules and proposals that one block reviews after a change of policies.
+    pub reviews_max: usize,
+    /// The number of agents' deadlines that one block handles, so that the loss of a fleet cannot delay the block.
+    pub deadlines_max: usize,
+    /// The number of old scores that a block looks at for each score that it changes.
+    pub scores_per_change: usize,
+    /// The number of obsolete transaction ids, offenses and validator sets that one step deletes, each.
+    pub pruned_max: usize,
+}
+
+const VERSION_17: Protocol = Protocol {
+    version: 17,
+    agent_event_bytes_max: 16 * 1024,
+    late_after_ms_max: u64::MAX,
+    keeps_log_size: false,
+    valid_heights_max: 1_000_000,
+    overlap_heights_max: 10_000_000,
+    administrator_sets_max: 16,
+    reader_rows_max: 256,
+    expiries_max: 4096,
+    reviews_max: 1024,
+    deadlines_max: 1024,
+    scores_per_change: 2,
+    pruned_max: 64,
+};
+
+impl Protocol {
+    /// The table of the newest released version.
+    pub const RELEASED: Self = VERSION_17;
+
+    /// Returns the table of a version, if this build has it.
+    #[must_use]
+    pub fn of(version: u32) -> Option<&'static Self> {
+        [&VERSION_17].into_iter().chain(for_tests::TABLES).find(|table| table.version == version)
+    }
+}
+
+/// The versions that a program can execute. The default range contains no real version.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+pub struct Supported {
+    /// The oldest version.
+    pub min: u32,
+    /// The newest version.
+    pub max: u32,
+}
+
+impl Supported {
+    /// Returns the range of this program.
+    #[must_use]
+    pub fn by_this_program() -> Self {
+        Self::up_to(for_tests::max().unwrap_or(PROTOCOL_VERSION))
+    }
+
+    /// Returns the range from the first released version to `max`.
+    #[must_use]
+    pub const fn up_to(max: u32) -> Self {
+        Self { min: VERSION_17.version, max }
+    }
+
+    /// Returns whether the range contains a version.
+    #[must_use]
+    pub const fn contains(self, version: u32) -> bool {
+        self.min <= version && version <= self.max
+    }
+}
+
+impl fmt::Display for Supported {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { min, max } = self;
+        if min == max { write!(formatter, "{min}") } else { write!(formatter, "{min} to {max}") }
+    }
+}
+
+/// Refuses a version above the range of this program. Its data may be true or false: the program cannot tell.
+pub fn check_not_too_new(version: u32) -> Result<(), Refusal> {
+    ensure(version <= Supported::by_this_program().max, Code::ProtocolTooNew, || {
+        format!("protocol version {version} is too new for this program").into()
+    })
+}
+
+pub use for_tests::support_in_this_thread;
+
+/// Versions 18 and 19 exist only to test upgrades. A program supports them only on request.
+#[cfg(any(debug_assertions, feature = "planted-faults"))]
+mod for_tests {
+    use std::cell::Cell;
+    use std::sync::LazyLock;
+
+    use super::{Protocol, VERSION_17};
+
+    /// Changes a message, an effect and a row.
+    const VERSION_18: Protocol = Protocol {
+        version: 18,
+        agent_event_bytes_max: 32 * 1024,
+        late_after_ms_max: 60_000,
+        keeps_log_size: true,
+        ..VERSION_17
+    };
+    pub(super) const TABLES: &[Protocol] =
+        &[VERSION_18, Protocol { version: 19, late_after_ms_max: 20_000, ..VERSION_18 }];
+
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "one debug build stands in for the programs of several releases"
+    )]
+    static OF_PROCESS: LazyLock<Option<u32>> =
+        LazyLock::new(|| std::env::var("CYBERMESH_TEST_PROTOCOL_MAX").ok()?.parse().ok());
+
+    std::thread_local! {
+        static OF_THREAD: Cell<Option<u32>> = const { Cell::new(None) };
+    }
+
+    pub(super) fn max() -> Option<u32> {
+        OF_THREAD.get().or(*OF_PROCESS).filter(|max| Protocol::of(*max).is_some())
+    }
+
+    /// Lets this thread of a test support the versions up to `max`.
+    pub fn support_in_this_thread(max: u32) {
+        OF_THREAD.set(Some(max));
+    }
+}
+
+#[cfg(not(any(debug_assertions, feature = "planted-faults")))]
+mod for_tests {
+    pub(super) const TABLES: &[super::Protocol] = &[];
+
+    pub(super) const fn max() -> Option<u32> {
+        None
+    }
+
+    /// Does nothing, because this build has no versions for tests.
+    pub const fn support_in_this_thread(_max: u32) {}
+}

@@ -1,0 +1,63 @@
+//! A store migrates only after its protocol version has become active. `tests/crash` interrupts the migration.
+
+use std::fs;
+
+use cybermesh_proto::protocol::support_in_this_thread;
+use cybermesh_state::fixtures::{self, BlockShape};
+use cybermesh_state::{StateError, StateStore};
+
+use crate::common::{TestDir, commit_blocks, memory, owner};
+
+const SHAPE: BlockShape =
+    BlockShape { seed: 1, items: 1, batch_items: 1, item_bytes: 20, rows: 1, subjects: 5, delete_one_in: 0 };
+
+/// Commits a block that runs under one protocol version, and names the version of the next block.
+fn commit_under(store: &mut StateStore, version: u32, next: u32) {
+    let mut block = fixtures::next_block(store.reader(), &owner(), &SHAPE).unwrap();
+    block.applied.decision.protocol_version = version;
+    block.applied.decision.next_protocol_version = next;
+    store.commit(&block.commit()).unwrap();
+}
+
+fn format(dir: &TestDir) -> String {
+    fs::read_to_string(dir.path().join("FORMAT")).unwrap()
+}
+
+#[test]
+fn program_without_the_active_version_migrates_nothing() {
+    let dir = TestDir::new(5);
+    commit_under(&mut dir.open(), 18, 18);
+    dir.open();
+    assert_eq!(format(&dir), "9\nprotocol 17\n");
+}
+
+#[test]
+fn store_migrates_once_after_the_activation_and_despite_a_full_disk() {
+    support_in_this_thread(18);
+    let dir = TestDir::new(5);
+    let marks = || dir.open().reader().count_rows("marks").unwrap();
+    let before = marks();
+    commit_blocks(&mut dir.open(), &SHAPE, 130);
+    // No certificate may cover this result yet.
+    commit_under(&mut dir.open(), 17, 18);
+    assert_eq!((marks(), format(&dir).as_str()), (before, "9\nprotocol 17\n"));
+
+    commit_under(&mut dir.open(), 18, 18);
+    StateStore::check(&dir.path(), &owner(), &memory()).unwrap();
+    StateStore::open(&dir.path(), &owner(), &memory()).unwrap();
+    let unfinished = dir.path().join("FORMAT.unfinished");
+    std::os::unix::fs::symlink("/dev/full", &unfinished).unwrap();
+    assert_eq!(dir.try_open().err(), Some(StateError::Full { store: "state store" }));
+    assert_eq!(format(&dir), "9\nprotocol 17\n");
+    fs::remove_file(unfinished).unwrap();
+
+    // The migration writes one mark for each header, and its cursor.
+    assert_eq!((marks(), format(&dir).as_str()), (before + 132 + 1, "10\nprotocol 18\n"));
+    commit_under(&mut dir.open(), 18, 18);
+    assert_eq!(marks(), before + 132 + 1, "the migration ran again");
+    support_in_this_thread(17);
+    assert_eq!(
+        dir.try_open().err(),
+        Some(StateError::TooNew { store: "state store", format: 10, protocol: 18 })
+    );
+}

@@ -1,0 +1,132 @@
+//! Gives each node a program of its own, and runs the commands of `docs/operating/upgrades.md` as they stand.
+//!
+//! **Limits**: this module plays `apt` and `systemctl`, so neither a package nor a unit takes part.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use rustix::process::Signal;
+use tokio::process::Command;
+
+use crate::cluster::TIMEOUT;
+use crate::error::ensure;
+use crate::operator::signal_process;
+use crate::{Plan, TestCluster, TestError};
+
+const GUIDE: &str = include_str!("../../../docs/operating/upgrades.md");
+/// The home of a node in the guide.
+const HOME: &str = "/var/lib/cybermesh/node";
+/// The script in a node's home that runs its installed program.
+const INSTALLED: &str = "installed";
+/// The newest protocol version of a debug build. Clients, agents and forwarders support it from the start.
+pub(crate) const NEWEST: u32 = 19;
+
+/// A program that can be installed on a node.
+#[derive(Clone)]
+pub(crate) struct Release {
+    pub(crate) program: PathBuf,
+    pub(crate) protocol_max: u32,
+    /// Further options of `cybermesh start`.
+    pub(crate) options: &'static str,
+}
+
+impl Release {
+    pub(crate) fn of(program: &Path, protocol_max: u32) -> Self {
+        Self { program: program.to_owned(), protocol_max, options: "" }
+    }
+
+    /// Replaces the program of a node, from its next start on.
+    pub(crate) fn install(&self, cluster: &TestCluster, index: usize) -> Result<(), TestError> {
+        let Self { program, protocol_max, options } = self;
+        let script = format!(
+            "export CYBERMESH_TEST_PROTOCOL_MAX={protocol_max}\n[ \"$1\" != start ] || set -- \"$@\" {options}\nexec '{}' \"$@\"\n",
+            program.display()
+        );
+        Ok(fs::write(home(cluster, index).join(INSTALLED), script)?)
+    }
+}
+
+pub(crate) fn home(cluster: &TestCluster, index: usize) -> PathBuf {
+    cluster.local.folder.join(cluster.name(index))
+}
+
+/// Returns a plan whose program is a script in `folder`. If an argument is a home with an installed program, the
+/// script runs that program.
+pub(crate) fn with_releases(plan: &Plan, folder: &Path) -> Result<Plan, TestError> {
+    let program = folder.join("cybermesh");
+    let script = format!(
+        "#!/bin/sh\nfor word; do [ ! -f \"$word/{INSTALLED}\" ] || . \"$word/{INSTALLED}\"; done\n\
+         [ \"$1\" = start ] || export CYBERMESH_TEST_PROTOCOL_MAX={NEWEST}\nexec '{}' \"$@\"\n",
+        plan.program.display()
+    );
+    fs::write(&program, script)?;
+    fs::set_permissions(&program, Permissions::from_mode(0o755))?;
+    Ok(Plan { program, ..plan.clone() })
+}
+
+/// Returns the last block of commands below a heading of the guide.
+pub(crate) fn block(heading: &str) -> Result<&'static str, TestError> {
+    let section =
+        GUIDE.split("\n#").find(|section| section.trim_start_matches(['#', ' ']).starts_with(heading));
+    let block = section.and_then(|section| section.rsplit_once("```sh\n")?.1.split_once("```"));
+    Ok(block.ok_or_else(|| TestError::Violation(format!("the guide has no commands below {heading}")))?.0)
+}
+
+/// Runs commands on the machine of a node, with the package `release` at hand.
+pub(crate) async fn follow(
+    cluster: &mut TestCluster,
+    index: usize,
+    commands: &str,
+    release: &Release,
+) -> Result<(), TestError> {
+    for line in commands.lines() {
+        match line.strip_prefix("sudo ").unwrap_or(line) {
+            "systemctl stop cybermesh" => stop(cluster, index).await?,
+            "systemctl start cybermesh" => cluster.start_node(index)?,
+            "systemctl restart cybermesh" => {
+                stop(cluster, index).await?;
+                cluster.start_node(index)?;
+            }
+            line if line.starts_with("apt install ") => release.install(cluster, index)?,
+            line => {
+                let line = line.trim_start_matches("-u cybermesh ");
+                run(cluster, &line.replace(HOME, &home(cluster, index).display().to_string())).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Runs a line beside the administrators' keys. Only `status` may report a node that is not ready.
+pub(crate) async fn run(cluster: &TestCluster, line: &str) -> Result<(), TestError> {
+    let arguments = line.strip_prefix("cybermesh ");
+    let arguments = arguments.ok_or_else(|| TestError::Violation(format!("unknown command: {line}")))?;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("exec \"$0\" {arguments}")]).arg(&cluster.program);
+    shell
+        .env("CYBERMESH_HOME", &cluster.local.folder)
+        .current_dir(cluster.local.folder.join("administrators"));
+    let done = shell.kill_on_drop(true).output().await?;
+    ensure(done.status.success() || (arguments == "status" && done.status.code() == Some(3)), || {
+        let printed = [done.stdout.as_slice(), &done.stderr].concat();
+        format!("`{line}` ended with {}: {}", done.status, String::from_utf8_lossy(&printed))
+    })
+}
+
+/// Stops a node with SIGTERM, and waits for its end.
+pub(crate) async fn stop(cluster: &mut TestCluster, index: usize) -> Result<(), TestError> {
+    let Some(pid) = cluster.local.nodes.get(index).and_then(|node| node.pid()) else { return Ok(()) };
+    signal_process(pid, Signal::TERM)?;
+    let (started, mut ticks) = (Instant::now(), tokio::time::interval(std::time::Duration::from_millis(10)));
+    loop {
+        if let Some((ended, status)) = cluster.local.take_exited() {
+            ensure(ended == index, || format!("{} exited ({status})", cluster.name(ended)))?;
+            // The call reads the capture of the stopped node.
+            return cluster.kill(index);
+        }
+        ensure(started.elapsed() < TIMEOUT, || format!("{} ignores SIGTERM", cluster.name(index)))?;
+        ticks.tick().await;
+    }
+}
