@@ -1,7 +1,9 @@
 //! Pins the rules and limits of each version. A chain cannot be replayed by a program in which one of them differs.
 
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::protocol::{check_not_too_new, support_in_this_thread};
+use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Protocol, Supported, limits};
 
 /// Only a new field may change a hash, and its value must keep the behaviour of that version.
@@ -97,4 +99,11 @@ fn program_supports_versions_for_tests_only_on_request() {
     assert_eq!([18, 19].map(|version| check_not_too_new(version).is_ok()), [true, false]);
     support_in_this_thread(20);
     assert_eq!(Supported::by_this_program().max, 17, "no table has version 20");
+}
+
+#[test]
+fn text_is_malformed_and_only_an_array_can_be_too_new() {
+    let code = |bytes: &[u8]| decode_canonical::<Decision>(bytes).unwrap_err().code;
+    assert_eq!(code(b"Dear auditor, all is well."), Code::WireMalformed);
+    assert_eq!(code(&[0x81, 3]), Code::ProtocolTooNew);
 }

@@ -66,10 +66,15 @@ pub fn decode_canonical<T: Wire>(bytes: &[u8]) -> Result<T, Refusal> {
 #[allow(clippy::disallowed_methods)] // All other code must decode CBOR through this function.
 fn decode_guarded<T: Wire>(bytes: &[u8]) -> Result<T, Refusal> {
     let value: T = ciborium::de::from_reader_with_recursion_limit(bytes, DEPTH_MAX)
-        .map_err(|error| undecodable(T::NAME, Some(error)))?;
+        .map_err(|error| undecodable(T::NAME, is_array(bytes).then_some(error)))?;
     let mut expected = Expected(bytes);
     let is_equal = ciborium::into_writer(&value, &mut expected).is_ok() && expected.0.is_empty();
     if is_equal { Ok(value) } else { Err(undecodable(T::NAME, None)) }
+}
+
+/// ciborium also reads a byte string as a tuple, so plain text could otherwise seem to begin with a newer format version.
+fn is_array(bytes: &[u8]) -> bool {
+    matches!(bytes.first(), Some(0x80..=0x9f))
 }
 
 fn undecodable(name: &str, error: Option<ciborium::de::Error<io::Error>>) -> Refusal {
