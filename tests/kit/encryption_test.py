@@ -249,7 +249,7 @@ def copy_of_another_stream_moves_no_number(cluster: Cluster) -> None:
     keys = open_key_file(cluster.key)
     kid = keys.key_list.kid()
     bundles = [sign_bundle([event_from_fields(FINDING | place, kid)], keys) for place in ({"seq": 7}, {"stream": 1, "seq": 2**62})]
-    assert_equal(SignedProducer._newest_own(SimpleNamespace(keys=keys), bundles, 0), 7)
+    assert_equal(SignedProducer._highest_own(SimpleNamespace(keys=keys, kid=kid), bundles, 0, 0), 7)
 
 
 def unknown_demand_requires_all_signatures(cluster: Cluster) -> None:

@@ -70,6 +70,7 @@ def main() -> int:
     checks = (
         numbers_are_spent_once,
         lost_seq_file_resumes_above_used_numbers,
+        replayed_bundle_hides_no_undecided_number,
         busy_producer_gathers_until_a_critical_event_a_limit_or_its_timer,
         doubtful_events_do_not_endanger_their_neighbours,
         failed_write_uses_no_number_and_loses_no_gathered_event,
@@ -79,6 +80,7 @@ def main() -> int:
         expired_proofs_and_partitions_are_gaps,
         records_after_their_commits_record_are_no_gap,
         records_just_before_their_commits_record_are_applied,
+        unreadable_record_waits_for_a_possible_upgrade,
         only_a_certified_upgrade_stops_the_consumer,
         the_agent_denies,
         the_agent_blocks_a_quarantine,
@@ -152,6 +154,24 @@ def lost_seq_file_resumes_above_used_numbers(settings: dict, folder: Path) -> No
     assert_equal(begun > 1, True)
     assert_equal(numbers("two", 0)[0], begun + 5)
     assert_equal(numbers("three", 5000)[0], 5001)
+
+
+def replayed_bundle_hides_no_undecided_number(_settings: dict, folder: Path) -> None:
+    """The cluster has decided number 1. Junk, a forged number 4 and a replay of number 2 follow the undecided number 3."""
+    inner, broker = _mock_broker()
+    settings, finding = {"bootstrap.servers": broker, "log_level": 0}, {**FINDING, "entity_value": "10.0.0.1"}
+    first = _producer(settings, folder / "lost")
+    with patch.object(first, "_produce") as produce:
+        for _ in range(4):
+            first.send(finding).result(TIMEOUT_S)
+    _, streams, (one, two, three, four) = zip(*(call.args[0] for call in produce.call_args_list))
+    forged, junk = four.replace(Bundle.decode(four).events[0].nonce, bytes(16)), [b"junk"] * 2500
+    _publish(settings, [((first.topic, streams[0]), value) for value in (one, two, *junk, three, *junk, forged, two)])
+    second = _producer(settings, folder / "new", highest=1)
+    with patch.object(second, "_produce") as produce:
+        second.send(finding).result(TIMEOUT_S)
+    assert_equal(Bundle.decode(produce.call_args.args[0][2]).events[0].event.seq, 4, "the first new number")
+    inner.flush()
 
 
 class _Busy:
@@ -393,6 +413,16 @@ def records_just_before_their_commits_record_are_applied(_settings: dict, _folde
         found = next(follow_records(settings, records))
     assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])
     inner.flush()
+
+
+def unreadable_record_waits_for_a_possible_upgrade(_settings: dict, _folder: Path) -> None:
+    case = _vector()
+    records = RecordVerifier(bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"]), [POLICY[0]])
+    records.is_live = True
+    records.push(POLICY, 0, b"\x80")
+    assert_equal((list(records.poll()), records.mark_pending()), ([], True))
+    records.expire_marked()
+    assert_equal([read.refusal.code for read in records.poll()], ["record.malformed"])
 
 
 def only_a_certified_upgrade_stops_the_consumer(_settings: dict, folder: Path) -> None:

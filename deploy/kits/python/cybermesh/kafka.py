@@ -13,14 +13,22 @@ import zlib
 from collections import deque, namedtuple
 from collections.abc import Callable, Generator, Iterable, Mapping
 from concurrent.futures import Future
-from itertools import groupby
+from contextlib import suppress
+from itertools import groupby, islice
 
 from .bundle import Bundle, sign_bundle
-from .event import decode_event, event_id
+from .event import decode_event, decode_wrapper, event_id
 from .event_json import event_from_fields
 from .keyring import KeySet
-from .limits import BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX, EVENT_BYTES_MAX, NUMBER_MAX, SIGNED_EVENT_OVERHEAD_MAX
-from .messages import EVENT
+from .limits import (
+    BUNDLE_BYTES_MAX,
+    BUNDLE_BYTES_SAFE,
+    BUNDLE_EVENTS_MAX,
+    EVENT_BYTES_MAX,
+    NUMBER_MAX,
+    SIGNED_EVENT_OVERHEAD_MAX,
+)
+from .messages import BUNDLE, EVENT
 from .protobuf import encode
 from .readers import Reader
 from .records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, REPEATED, RecordResult, RecordVerifier
@@ -29,7 +37,8 @@ from .seqs import Seqs
 
 # The timeout of broker requests.
 WAIT_S = 30
-TAIL_RECORDS = 1000
+# The records that the scan of a partition holds in memory. Without forgeries, they cost at most one signature check.
+SCAN_RECORDS = 1000
 # A commits record precedes the other records of its height. 5 s cover a takeover by another bridge between them.
 LATE_S = 5
 # A lying bridge can write a record just before its commits record. The other bridges may accept that copy and write no
@@ -108,7 +117,7 @@ class SignedProducer:
         entry.future.set_running_or_notify_cancel()
         with self.lock:
             if not self.seqs.has(self.kid, stream):
-                self.seqs.begin(self.kid, stream, max(self.highest(self.kid, stream), self._tail(stream)))
+                self.seqs.begin(self.kid, stream, self._scan(stream, self.highest(self.kid, stream)))
             if sum(other.size for other in self.gathered) + entry.size > GATHER_BYTES_MAX:
                 self._close()
             self.kafka.poll(0)
@@ -190,39 +199,38 @@ class SignedProducer:
             except self.client.KafkaException as error:  # For example, no transaction is open.
                 return on_delivery(error, None)
 
-    def _tail(self, partition: int) -> int:
-        """Returns this producer's highest sequence number in a partition, scanning backwards from the end."""
-        partition_id = self.client.TopicPartition(self.topic, partition)
+    def _scan(self, partition: int, highest: int) -> int:
+        """Raises `highest` to this producer's highest sequence number in a partition.
+
+        The scan reads each retained record once, up to the present end. It cannot stop at the producer's last bundle,
+        because any writer of the topic can replay an old one.
+        """
         # Aborted events also consume their numbers.
         reader = _reader(self.client, self.settings, "read_uncommitted")
         try:
-            low, end = _ends(self.client, reader, partition_id)
-            step, found = TAIL_RECORDS, 0
-            while end > low and not found:
-                begin = max(low, end - step)
-                reader.assign([self.client.TopicPartition(self.topic, partition, begin)])
-                found = self._newest_own(_up_to(reader, end), partition)
-                end, step = begin, 2 * step
-            return found
+            low, end = _ends(self.client, reader, self.client.TopicPartition(self.topic, partition))
+            reader.assign([self.client.TopicPartition(self.topic, partition, low)])
+            values = _up_to(reader, end)
+            while end > low and (chunk := list(islice(values, SCAN_RECORDS))):
+                highest = self._highest_own(chunk, partition, highest)
+            return highest
         finally:
             reader.close()
 
-    def _newest_own(self, values, stream: int) -> int:
-        """Returns the stream's highest signed number. Any writer of the topic can forge numbers, and copy other streams."""
+    def _highest_own(self, values: list, stream: int, highest: int) -> int:
+        """Raises `highest` to the stream's highest signed number. Any writer can forge numbers, and copy other streams."""
         claimed = []
         for value in values:
-            try:
-                claimed.append(Bundle.decode(value).events[-1])
-            except Refusal:
-                continue
-        claimed = [signed for signed in claimed if signed.event.stream == stream]
-        for signed in sorted(claimed, key=lambda one: one.event.seq, reverse=True):
-            try:
-                signed.seal.verify(self.keys.key_list)
-                return signed.event.seq
-            except Refusal:
-                continue
-        return 0
+            with suppress(Refusal):
+                # Decoding only the last event keeps the scan fast.
+                for event in map(decode_event, decode_wrapper(BUNDLE, value, BUNDLE_BYTES_MAX).events[-1:]):
+                    if (event.producer, event.stream) == (self.kid, stream) and event.seq > highest:
+                        claimed.append((event.seq, value))
+        for seq, value in sorted(claimed, reverse=True):
+            with suppress(Refusal):
+                Bundle.decode(value).seal.verify(self.keys.key_list)
+                return seq
+        return highest
 
 
 def _bundle_key(event):
@@ -299,6 +307,7 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
     # The time at which the buffered records were marked, until `proofs` is read for them.
     marked = None
     paused, found, gaps = set(), [], _Gaps(records)
+    records.is_live = True
     # The first pass reads the existing records. Each later pass reads the records announced in the previous pass.
     passes, announced = 0, {}
     # The times at which the pass began, and at which its targets were read.

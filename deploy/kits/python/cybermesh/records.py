@@ -151,6 +151,8 @@ class RecordVerifier:
         self.outboxes, self.heads = {}, {}
         # The height of the newest commits record that was applied.
         self.newest = 0
+        # A reader of a broker sets this, and marks and expires the buffered records.
+        self.is_live = False
 
     def push(self, partition_id: tuple, offset: int, value: bytes) -> None:
         """Buffers the next record of a partition. Records of other topics are dropped."""
@@ -173,6 +175,9 @@ class RecordVerifier:
                         self.known.check_not_too_new()
                     ensure(found is not None, "record.unproven", "no commits or epochs record proves the record")
                 except Refusal as refusal:
+                    # The record may have a newer format, whose epoch change is still on its way.
+                    if self.is_live and stage != "expired" and partition_id in others:
+                        break
                     stream.waiting.popleft()
                     stream.size -= len(value)
                     yield RecordResult(partition_id, offset, REFUSED, refusal=refusal)
