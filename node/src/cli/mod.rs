@@ -200,7 +200,7 @@ enum Command {
     Bridge(Box<bridge::Bridge>),
     /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
     Forward(Box<forward::Forward>),
-    /// Turn unsigned records from Kafka, Redis, HTTP or a Unix socket into signed events.
+    /// Turn unsigned records from log files, Kafka, Redis, HTTP or a socket into signed events.
     Gateway(Box<gateway::Gateway>),
     /// Measure the throughput and latency of the cluster.
     Bench(bench::Bench),
