@@ -175,6 +175,9 @@ pub enum Slot {
     Record(Box<SafetyRecord>),
     /// A torn write or corrupt data.
     Damaged,
+    /// A complete write in a format that this program cannot read. The driver must not start, because it would
+    /// overwrite the record.
+    TooNew,
 }
 
 /// Tracks which slot may be overwritten.
@@ -191,7 +194,7 @@ impl Writer {
     pub fn open(file: &[u8]) -> (Option<Box<SafetyRecord>>, Self) {
         let intact = slots(file).into_iter().enumerate().filter_map(|(number, slot)| match slot {
             Slot::Record(record) => Some((number, record)),
-            Slot::Empty | Slot::Damaged => None,
+            Slot::Empty | Slot::Damaged | Slot::TooNew => None,
         });
         match intact.max_by_key(|(_, record)| record.generation) {
             Some((newest, record)) => (Some(record), Self { newest }),
@@ -232,13 +235,18 @@ fn slot(bytes: &[u8], number: u32) -> Slot {
     if head.iter().all(|byte| *byte == 0) {
         return Slot::Empty;
     }
-    match decode_slot(head, rest, number) {
-        Some(record) => Slot::Record(record),
-        None => Slot::Damaged,
+    let Some((generation, body)) = complete_write(head, rest, number) else {
+        return Slot::Damaged;
+    };
+    match decode_canonical::<SafetyRecord>(body) {
+        Ok(record) if record.generation == generation => Slot::Record(Box::new(record)),
+        Ok(_) => Slot::Damaged,
+        Err(_) => Slot::TooNew,
     }
 }
 
-fn decode_slot(head: &[u8], rest: &[u8], number: u32) -> Option<Box<SafetyRecord>> {
+/// Returns the generation and the body of a slot whose checksum is right.
+fn complete_write<'a>(head: &[u8], rest: &'a [u8], number: u32) -> Option<(Generation, &'a [u8])> {
     let (magic, head) = head.split_first_chunk::<8>()?;
     let (slot, head) = head.split_first_chunk::<4>()?;
     let (generation, head) = head.split_first_chunk::<8>()?;
@@ -251,6 +259,5 @@ fn decode_slot(head: &[u8], rest: &[u8], number: u32) -> Option<Box<SafetyRecord
     if sha256(&[slot, generation, length, body]).as_bytes().as_slice() != checksum {
         return None;
     }
-    let record: SafetyRecord = decode_canonical(body).ok()?;
-    (record.generation == Generation(u64::from_le_bytes(*generation))).then(|| Box::new(record))
+    Some((Generation(u64::from_le_bytes(*generation)), body))
 }

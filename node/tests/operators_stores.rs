@@ -72,20 +72,38 @@ fn first_start_creates_stores_and_reports_no_loss() {
 
 #[test]
 fn missing_stores_stay_marked_lost_until_cleared() {
-    for names in [&["state"][..], &["payload", "state"]] {
-        let node = Node::new();
-        node.write_record(&mut node.home.stores().unwrap(), None);
-        assert!(!node.home.stores().unwrap().lost.is_set());
-        names.iter().for_each(|name| fs::remove_dir_all(node.data(name)).unwrap());
-        let stores = node.home.stores().unwrap();
-        assert!(stores.lost.is_set() && !stores.found.first_boot && !stores.found.bytes.is_empty());
-        drop(stores);
-        let stores = node.home.stores().unwrap();
-        assert!(stores.lost.is_set(), "{names:?}: a restart does not clear the marker");
-        stores.lost.clear().unwrap();
-        drop(stores);
-        assert!(!node.home.stores().unwrap().lost.is_set(), "{names:?}");
-    }
+    let node = Node::new();
+    node.write_record(&mut node.home.stores().unwrap(), None);
+    assert!(!node.home.stores().unwrap().lost.is_set());
+    ["payload", "state"].iter().for_each(|name| fs::remove_dir_all(node.data(name)).unwrap());
+    let stores = node.home.stores().unwrap();
+    assert!(stores.lost.is_set() && !stores.found.first_boot && !stores.found.bytes.is_empty());
+    drop(stores);
+    let stores = node.home.stores().unwrap();
+    assert!(stores.lost.is_set(), "a restart does not clear the marker");
+    stores.lost.clear().unwrap();
+    drop(stores);
+    assert!(!node.home.stores().unwrap().lost.is_set());
+}
+
+/// A marked node waits for a QC of the others, so more than f marked nodes could wait for each other.
+#[test]
+fn missing_state_store_alone_is_not_marked_lost() {
+    let node = Node::new();
+    node.write_record(&mut node.home.stores().unwrap(), None);
+    fs::remove_dir_all(node.data("state")).unwrap();
+    let stores = node.home.stores().unwrap();
+    assert_eq!((stores.lost.is_set(), stores.data.pending()), (false, Some(Rebuild::Empty)));
+}
+
+#[test]
+fn safety_record_of_a_newer_program_is_refused() {
+    let node = Node::new();
+    let record = SafetyRecord::fresh(&node.home.genesis.committee(), Generation(1));
+    let slot = Writer::default().write(&SafetyRecord { version: SafetyRecord::VERSION + 1, ..record });
+    node.home.stores().unwrap().record.write(slot.offset, &slot.bytes).unwrap();
+    let line = node.refused();
+    assert!(line.contains("data/safety is of a newer program"), "{line}");
 }
 
 #[test]

@@ -127,12 +127,13 @@ impl RecordFile {
         initialize().map_err(|cause| disk("create the directory", cause))
     }
 
-    /// Checks that a starting node could open or create the record, without changing any file.
-    pub fn check(directory: &Path, owner: &Owner) -> Result<(), StateError> {
+    /// Checks that a starting node could open or create the record, without changing any file. Returns the
+    /// content of an existing record.
+    pub fn check(directory: &Path, owner: &Owner) -> Result<Option<FoundRecord>, StateError> {
         if directory.join(OWNER_FILE).exists() {
-            return Self::open(directory, owner).map(drop);
+            return Self::open(directory, owner).map(|(_, found)| Some(found));
         }
-        check_unused(directory)
+        check_unused(directory).map(|()| None)
     }
 
     /// Opens the record and returns it together with the content found on disk.

@@ -79,8 +79,8 @@ pub struct Start {
     pub record: StoredRecord,
     /// The newest generation that the state store knows to have been on disk.
     pub synced_generation: Generation,
-    /// Whether the payload store or the state store was lost while the record stayed intact. The driver
-    /// persists this flag until [`Effect::Recovered`].
+    /// Whether the payload store was lost while the record stayed intact. The driver persists this flag
+    /// until [`Effect::Recovered`].
     pub lost_store: bool,
     /// The committee after the newest applied decision. A decision that ends an epoch counts only once it is
     /// certified.

@@ -39,7 +39,7 @@ pub struct EngineParts {
     pub core: Config,
     /// The file of the safety record, and its contents at startup.
     pub record: (RecordFile, FoundRecord),
-    /// Whether a store was lost and has not been recovered yet.
+    /// Whether the payload store was lost and has not been recovered yet.
     pub lost_store: bool,
     /// The callback for the end of the recovery from a lost store. An error halts the engine.
     pub on_recovered: Box<dyn FnMut() -> Result<(), String> + Send>,

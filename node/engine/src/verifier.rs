@@ -152,11 +152,13 @@ fn decode_small(shared: &Shared, raw: &RawMessage) -> Result<Option<Input>, Refu
 /// Counts and logs an invalid message, and has its sender penalized.
 fn reject(shared: &Shared, raw: &RawMessage, refusal: &Refusal) -> MessageAcceptance {
     shared.metrics.refused.with_label_values(&[raw.kind.name(), refusal.code.name()]).inc();
-    tracing::warn!(event = "refused", from = raw.from.0, kind = raw.kind.name(), refusal = %refusal);
     // The engine does not know the peer's versions, so it cannot tell a newer format from a false claim of one.
     if refusal.code == Code::ProtocolTooNew || shared.needed_protocol.get().is_some() {
+        // Each log statement has its own rate limit, so a peer without a penalty cannot hide other refusals.
+        tracing::warn!(event = "refused", from = raw.from.0, kind = raw.kind.name(), refusal = %refusal);
         return MessageAcceptance::Ignore;
     }
+    tracing::warn!(event = "refused", from = raw.from.0, kind = raw.kind.name(), refusal = %refusal);
     // For gossip, the network penalizes the peer when it gets the `Reject`.
     if raw.gossip_id.is_none() {
         shared.network.penalize(raw.from);

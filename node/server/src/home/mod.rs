@@ -28,7 +28,8 @@
 //! | missing | result |
 //! |---|---|
 //! | a store, at the first boot | the store is created; the node has not signed anything yet |
-//! | the state store or both stores, later | the lost-store marker is written *first*, and then the stores are recreated |
+//! | the state store, later | the store is recreated, and the node fetches a snapshot or executes its blocks again |
+//! | both stores, later | the lost-store marker is written *first*, and then the stores are recreated |
 //! | only the payload store | the start fails; the state store depends on it and must be moved away too |
 //! | the safety record | the node runs signer recovery: it asks its peers before it signs |
 //! | all of `data/` | the stores are recreated as lost, and the node runs signer recovery |

@@ -7,7 +7,7 @@ use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cybermesh_consensus::record::Writer;
+use cybermesh_consensus::record::{Slot, Writer, slots};
 use cybermesh_engine::Rebuild;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_proto::Code;
@@ -37,7 +37,7 @@ pub struct Stores {
     pub payload: PayloadStore,
     /// The state store.
     pub state: StateStore,
-    /// Whether a store was lost.
+    /// Whether the payload store was lost.
     pub lost: LostStoreMarker,
     /// The locked folder, which must live as long as the process uses the stores.
     pub data: Arc<LockedData>,
@@ -72,11 +72,11 @@ impl Home {
         }
         let (record, found) =
             RecordFile::open(&data.safety, owner).map_err(|error| refused(&data.safety, error))?;
+        check_record_format(&data.safety, &found)?;
         // At the first boot no signed statement depends on a store, so a missing store does not count as
-        // lost.
+        // lost. A vote never depends on the state store.
         let never_signed = found.first_boot && found.bytes.is_empty();
-        let missing = !data.payload.exists() || !data.state.exists();
-        if missing && !never_signed {
+        if !data.payload.exists() && !never_signed {
             lost.mark()?;
         }
         let installed = install_snapshot(locked, &lost)?;
@@ -116,7 +116,10 @@ impl Home {
         let Some(instance) = read_instance(&data)? else { return Ok(()) };
         let owner = Owner { chain: self.genesis.chain(), instance };
         let memory = self.memory();
-        RecordFile::check(&data.safety, &owner).map_err(|error| refused(&data.safety, &error, &owner))?;
+        let found = RecordFile::check(&data.safety, &owner);
+        if let Some(found) = found.map_err(|error| refused(&data.safety, &error, &owner))? {
+            check_record_format(&data.safety, &found)?;
+        }
         if data.payload.exists() {
             PayloadStore::check(&data.payload, &owner, &memory)
                 .map_err(|error| refused(&data.payload, &error, &owner))?;
@@ -178,7 +181,7 @@ fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<bool,
             Some(Err(error)) => return Err(refused(&data.payload, &error, owner)),
             Some(Ok(())) | None => {}
         }
-        if locked.pending() >= Some(Rebuild::DamagedState) {
+        if locked.pending() == Some(Rebuild::DamagedPayload) {
             lost.mark()?;
         }
         locked.note_repair()?;
@@ -208,6 +211,16 @@ fn check_formats(data: &Data, owner: &Owner) -> Result<(), SetupError> {
     let check = |store: Store, path| store.check_format(path).map_err(|error| refused(path, &error, owner));
     check(Store::Payload, &data.payload)?;
     if snapshot::is_ready(&data.state) { Ok(()) } else { check(Store::State, &data.state) }
+}
+
+/// Refuses a safety record that a newer program has written.
+fn check_record_format(folder: &Path, found: &FoundRecord) -> Result<(), SetupError> {
+    if !slots(&found.bytes).contains(&Slot::TooNew) {
+        return Ok(());
+    }
+    let what = format!("{} is of a newer program", folder.display());
+    let note = "the safety record is unchanged; run the release that last ran here, which data/program names";
+    Err(SetupError::new(Code::StoreTooNew, what, note))
 }
 
 /// Refuses a state store without a payload store.
@@ -340,8 +353,8 @@ pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupEr
     SetupError::new(Code::ConfigHome, what, note)
 }
 
-/// The file that records the loss of a store. While the file exists, the node does not vote and counts as
-/// faulty.
+/// The file that records the loss of the payload store. While the file exists, the node does not vote and counts
+/// as faulty.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LostStoreMarker {
     path: PathBuf,

@@ -114,12 +114,10 @@ async fn scenario(
     cluster.until("the agent has the new rule", is_listed).await?;
     programs.kill("agent");
     runbook::run(cluster, &format!("cybermesh receipt save {first} --out after.cmr")).await?;
-    for receipt in ["before", "old", "after"] {
-        runbook::run(
-            cluster,
-            &format!("cybermesh verify receipt {receipt}.cmr --genesis {}", cluster.local.chain),
-        )
-        .await?;
+    // The newest certificate of a node that is too old is the last one of an ended epoch.
+    for arguments in ["before.cmr", "old.cmr --accept-retired-keys", "after.cmr"] {
+        let line = format!("cybermesh verify receipt {arguments} --genesis {}", cluster.local.chain);
+        runbook::run(cluster, &line).await?;
     }
     producers.check_outcomes(cluster, &mut control).await?;
     let has_all = async |_: &TestCluster| {

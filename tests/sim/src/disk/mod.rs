@@ -77,12 +77,10 @@ impl Disks {
         }
         self.damaged |= storage != Storage::Record;
         // The flag stays set until the core reports that it has recovered.
-        self.lost_store =
-            !everything && (self.lost_store || matches!(storage, Storage::Payload | Storage::State));
+        self.lost_store = !everything && (self.lost_store || storage == Storage::Payload);
     }
 
-    /// Makes a stopped node execute all blocks again. The store does not count as lost, because recovery from that
-    /// loss (R15) promises progress only for f nodes at a time.
+    /// Makes a stopped node execute all blocks again.
     pub fn discard_results(&mut self, keeps_certificates: bool) {
         self.state = if keeps_certificates { self.state.without_results() } else { StateStore::default() };
     }
