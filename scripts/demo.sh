@@ -4,9 +4,12 @@
 . "$(dirname "$0")/steps.sh"
 announce debug/cybermesh 9
 begin demo program
+BINARIES= PROFILE=dev
+. scripts/program.sh
 
 # Only the program is built, without the crates and features that tests need.
-cargo build -p cybermesh $LOCKED && "$CARGO_TARGET_DIR/debug/cybermesh" dev --demo ${DEMO_EXIT:+--exit}
+# shellcheck disable=SC2086 # a list of words
+build_program $trial && "$program" dev --demo ${DEMO_EXIT:+--exit}
 code=$?
 [ "$code" = 0 ] || echo "result: fail demo (exit code $code)"
 exit "$code"

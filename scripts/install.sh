@@ -29,7 +29,9 @@ copy() {
 
 [ -n "${BINARIES:-}" ] || announce "${profile/#dev/debug}/cybermesh" "$([ "$profile" = dev ] && echo 9 || echo 20)"
 begin install install
-step program build_program || finish
+[ "$profile" = dev ] || trial=
+# shellcheck disable=SC2086 # a list of words
+step program build_program $trial || finish
 step copy copy || finish
 [ "$(command -v cybermesh)" = "$folder/cybermesh" ] || echo "note: put $folder at the start of your PATH"
 [ "$profile" != dev ] || echo 'note: this build is for trying; `make install PROFILE=release` gives the fast one'

@@ -7,6 +7,9 @@
 profile=${PROFILE:-release}
 program=${BINARIES:-$CARGO_TARGET_DIR/${profile/#dev/debug}}/cybermesh
 
+# The options of the quickest build, which `make demo` and `make install` share.
+trial='--config .cargo/trial.toml --no-default-features'
+
 build_program() { # build_program [<options of cargo…>]
     [ -n "${BINARIES:-}" ] || cargo build -p cybermesh --profile "$profile" "$@" $LOCKED
 }

@@ -21,6 +21,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 /// The allocator is set here, and not in `main.rs`, so that tests that link this library use it, too.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
