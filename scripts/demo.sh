@@ -2,7 +2,7 @@
 # `make demo` shows four local validators at work. The cluster runs until Ctrl-C, or with DEMO_EXIT=1 until the last
 # step. A demo that fails ends with `result: fail` and a non-zero exit code.
 . "$(dirname "$0")/steps.sh"
-announce debug/cybermesh 9
+announce debug/cybermesh 10
 begin demo program
 BINARIES= PROFILE=dev
 . scripts/program.sh

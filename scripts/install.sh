@@ -27,7 +27,7 @@ copy() {
     $sudo mkdir -p "$folder" && $sudo install "$staged/bin/cybermesh" "$folder/" && rm -r "$staged" && "$folder/cybermesh" --version
 }
 
-[ -n "${BINARIES:-}" ] || announce "${profile/#dev/debug}/cybermesh" "$([ "$profile" = dev ] && echo 9 || echo 20)"
+[ -n "${BINARIES:-}" ] || announce "${profile/#dev/debug}/cybermesh" "$([ "$profile" = dev ] && echo 10 || echo 20)"
 begin install install
 [ "$profile" = dev ] || trial=
 # shellcheck disable=SC2086 # a list of words

@@ -160,7 +160,7 @@ fn machine_refuses_a_folder_that_the_hash_or_its_keys_do_not_cover() {
     // The impostor has the name and the address of node-4.
     owners.json("card create node-4 --host 127.0.0.1 --port 7430 --home impostor --open-keys");
     let other_hash = owners.combine(CARDS, "other");
-    owners.refuses(&install(&other_hash, "node-1"), &["genesis.other"]);
+    owners.refuses(&install(&other_hash, "node-1"), &["genesis.other", "ask the administrator"]);
     owners.refuses(&install(&hash, "impostor"), &["card.not_in_chain", "impostor/keys/validator.key"]);
     for (file, replacement, cause) in [
         ("ca.crt", "ca.crt", "ca.crt is not the CA of this genesis"),
@@ -196,7 +196,9 @@ fn home_from_saved_keys_recovers_unless_the_start_is_the_first() {
     assert!(!owners.is_first_boot("later"));
 
     set_mode(&owners.path("later/keys/validator.key"), 0o660);
-    owners.json(&format!("{} --keys secret --first-start --set log.level=debug", install(&hash, "later")));
+    let again = owners
+        .json(&format!("{} --keys secret --first-start --set log.level=debug", install(&hash, "later")));
+    assert!(again["warning"].as_str().unwrap().starts_with("--set changed nothing"));
     assert!(!owners.is_first_boot("later"));
     assert!(!fs::read_to_string(owners.path("later/config.toml")).unwrap().contains("debug"));
 

@@ -203,7 +203,9 @@ fn damaged_missing_or_extra_row_counts_as_damage_and_names_its_subtree() {
 fn second_process_on_a_home_is_refused() {
     let node = Node::new();
     let stores = node.home.stores().unwrap();
-    assert!(node.refused().ends_with("data is in use: another process runs on this home"));
+    assert!(
+        node.refused().ends_with("data is in use: another process runs on this home; stop the node first")
+    );
     drop(stores);
     node.home.stores().unwrap();
 }

@@ -17,6 +17,8 @@ use crate::common::Workspace;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const NEWEST: &str = "CYBERMESH_TEST_PROTOCOL_MAX";
 const PROPOSE: &str = "gov propose upgrade 18 --reason test --out upgrade.gov";
+const EVENT: &str = r#"{"type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "seq": 1,
+    "entity_kind": "ip", "entity_value": "203.0.113.7", "severity_id": 4, "confidence_bp": 9000}"#;
 
 struct Node(Child);
 
@@ -46,10 +48,14 @@ impl Net {
         Node(command.stderr(Stdio::null()).spawn().unwrap())
     }
 
-    /// Runs a command of the new program, and returns its result or its error.
     fn ask(&self, line: &str) -> Value {
+        self.ask_as("18", line)
+    }
+
+    /// Runs a command of the program with this newest version, and returns its result or its error.
+    fn ask_as(&self, newest: &str, line: &str) -> Value {
         let words = Vec::from_iter(["--output", "json"].into_iter().chain(line.split(' ')));
-        let output = self.workspace.run(&words, &[("CYBERMESH_HOME", "net"), (NEWEST, "18")]);
+        let output = self.workspace.run(&words, &[("CYBERMESH_HOME", "net"), (NEWEST, newest)]);
         let printed = if output.stdout.is_empty() { output.stderr } else { output.stdout };
         serde_json::from_slice(&printed).unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&printed)))
     }
@@ -114,9 +120,15 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
         "4 validators in epoch 1; the quorum is 3"
     );
     until("runbooks.md#upgradeneeded", || net.ask("doctor --home net/node-4"));
+    until("\"epoch\":1", || net.ask("block show"));
+
+    // An old client says so, although the old node answers differently.
+    fs::write(path("event.json"), EVENT).unwrap();
+    net.ask("event sign event.json --key net/producers/sensor.key --out event.bin");
+    assert_eq!(net.ask_as("17", "event send event.bin --within 3600")["code"], "protocol.too_new");
+    until("this program is too old", || net.ask_as("17", "status"));
 
     // The program is also too old for a snapshot.
-    until("\"epoch\":1", || net.ask("block show"));
     drop(fourth);
     for store in ["state", "payload"] {
         fs::remove_dir_all(path("net/node-4/data").join(store)).unwrap();

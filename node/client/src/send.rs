@@ -3,6 +3,7 @@
 //! Resending is safe: the chain applies an event once for each producer and sequence number, through any
 //! node. After an error the outcome is unknown, and the caller can send the same bytes again to learn it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cybermesh_proto::consensus::Item;
@@ -39,6 +40,7 @@ pub async fn send(
     // `refusals` counts consecutive permanent refusals; `failures` also counts unreachable nodes.
     let mut refusals = 0;
     let mut failures = 0;
+    let mut newer_nodes = BTreeSet::new();
     let mut best =
         Err(ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() });
     for (attempts, node) in (1..).zip(nodes.iter().cycle()) {
@@ -47,6 +49,9 @@ pub async fn send(
         let is_refused = is_permanent_refusal(&attempt) && wait_ms.is_none();
         let is_too_new = matches!(attempt, Err(ClientError::TooNew { .. }));
         refusals = if is_refused || is_too_new { refusals + 1 } else { 0 };
+        if is_too_new {
+            newer_nodes.insert(&node.name);
+        }
         let is_unreachable = matches!(attempt, Err(ClientError::Unreachable { .. }));
         failures = if is_unreachable || is_refused { failures + 1 } else { 0 };
         let is_final = attempt.as_ref().is_ok_and(|proven| proven.verified.outcome.class() == Class::Final);
@@ -55,7 +60,8 @@ pub async fn send(
         if matches!(best, Err(ClientError::Undecided { .. })) && has_lost_access(&attempt) {
             break;
         }
-        if is_final || refusals == nodes.len() {
+        // A node that is as old as this program never answers "too new", so a majority suffices.
+        if is_final || refusals == nodes.len() || 2 * newer_nodes.len() > nodes.len() {
             return attempt;
         }
         if rank(&attempt) >= rank(&best) {

@@ -16,6 +16,9 @@ use super::rows::registered;
 use crate::bench::{Load, Process, Round, Subjects, highest, round};
 use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
 
+/// The result mentions a wait for a full bundle from 250 ms on, a quarter of the latency that counts as sustained.
+const FILL_NOTED_MS: u64 = 250;
+
 #[derive(Args)]
 pub(super) struct Bench {
     /// Key files of registered producers, or folders with such files. The default is the cluster's folder
@@ -73,7 +76,18 @@ pub(super) fn run(bench: &Bench) -> Result<Answer, Failure> {
         } else {
             vec![round(&mut clients, &mut producers, load, &nodes).await?]
         };
-        Ok(answer(&rounds, bench.highest))
+        let answer = answer(&rounds, bench.highest);
+        let gathered = load.bundle.unwrap_or(1).saturating_sub(1).saturating_mul(producers.len() as u64);
+        Ok(match gathered.saturating_mul(1000) / load.rate {
+            fill_ms @ FILL_NOTED_MS.. => answer.field(
+                "note",
+                format!(
+                    "at {} events/s, the latency includes up to {fill_ms} ms in which a bundle fills",
+                    load.rate
+                ),
+            ),
+            _ => answer,
+        })
     })
 }
 

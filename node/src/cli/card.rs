@@ -9,7 +9,7 @@ use cybermesh_keys::{KeyRole, read_public_file};
 use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_server::home::{
-    AUTHORITY, Authority, CLIENT, Card, CardPlan, ClusterPlan, InstallPlan, KeyProtection, PUBLIC,
+    AUTHORITY, Authority, CLIENT, CONFIG, Card, CardPlan, ClusterPlan, InstallPlan, KeyProtection, PUBLIC,
     ProducerPlan, certify_card, combine_cards, install_chain, make_card, public_genesis,
 };
 use cybermesh_service::{Failure, SetupError};
@@ -152,7 +152,9 @@ fn create(Create { name, host, port, network, home, protection }: &Create) -> Re
     let file = format!("{name}.card");
     let card = make_card(home, &plan, &protection.read()?, file.as_ref())?;
     let answer = describe(format!("wrote {file}; its private keys are in {}", home.display()), &card);
-    Ok(answer.field("next", "send the card to the administrator who runs `cybermesh card combine`"))
+    Ok(answer
+        .field("network", network.clone())
+        .field("next", "send the card to the administrator who runs `cybermesh card combine`"))
 }
 
 fn combine(arguments: &Combine) -> Result<Answer, Failure> {
@@ -227,6 +229,8 @@ fn install(arguments: &Install) -> Result<Answer, Failure> {
         joins_as: arguments.join.as_deref(),
         settings: &pairs(&arguments.settings, "--set", "section.key=value")?,
     };
+    let config = home.join(CONFIG);
+    let ignores_settings = config.exists() && !plan.settings.is_empty();
     let card = install_chain(home, &plan, |file| arguments.passphrase.protection_of(file))?;
     let genesis = genesis.genesis();
     let validators: Vec<_> = genesis.validators.iter().map(|validator| validator.name.as_str()).collect();
@@ -239,13 +243,20 @@ fn install(arguments: &Install) -> Result<Answer, Failure> {
             .iter()
             .map(|key| vec![format!("producer {}", key.subject), key.key_list.kid().to_string()]),
     );
-    Ok(describe(
+    let mut answer = describe(
         format!("{} is the home of {} in {}", home.display(), card.node.name, genesis.network),
         &card,
-    )
-    .field_as("validators", validators.join(", "), validators)
-    .field_as("threshold", administrators.threshold.to_string(), administrators.threshold)
-    .table("keys", &["owner", "kid"], keys))
+    );
+    if ignores_settings {
+        answer = answer.field(
+            "warning",
+            format!("--set changed nothing, because {} exists; edit that file", config.display()),
+        );
+    }
+    Ok(answer
+        .field_as("validators", validators.join(", "), validators)
+        .field_as("threshold", administrators.threshold.to_string(), administrators.threshold)
+        .table("keys", &["owner", "kid"], keys))
 }
 
 fn certify(Certify { card, dir, passphrase }: &Certify) -> Result<Answer, Failure> {

@@ -190,7 +190,7 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure
     if let Some(broker) = cluster.broker() {
         println!("\n  Kafka    {broker}, an embedded test broker that loses all records on exit");
         println!(
-            "           for kcat and other librdkafka clients; Java and Go clients need `make up-local`"
+            "           for librdkafka clients such as kcat, and the Go kit; Java clients need `make up-local`"
         );
     }
     println!("\n  console  {}", console_url(cluster));

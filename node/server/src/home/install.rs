@@ -14,7 +14,7 @@ use cybermesh_keys::Fast;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{ChainId, Code};
+use cybermesh_proto::{ChainId, Code, Refusal};
 use cybermesh_service::files::PRIVATE;
 use cybermesh_service::tls::TlsSettings;
 use cybermesh_service::{Failure, SetupError};
@@ -48,8 +48,16 @@ pub struct InstallPlan<'a> {
 /// Reads the genesis of a public folder, which must have the trusted hash.
 pub fn public_genesis(public: &Path, chain: ChainId) -> Result<TrustedGenesis, SetupError> {
     let file = public.join(GENESIS);
-    let refused =
-        |refusal| SetupError { what: format!("the genesis {} is refused", file.display()), refusal };
+    let what = format!("the genesis {} is refused", file.display());
+    let refused = |refusal: Refusal| match refusal.code {
+        // The message omits the file's hash, because an owner might pass it as the trusted one.
+        Code::GenesisOther => SetupError::new(
+            refusal.code,
+            what,
+            "the file has another hash; ask the administrator for the hash again",
+        ),
+        _ => SetupError { what, refusal },
+    };
     let genesis =
         TrustedGenesis::open(&layout::read(&file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(refused)?;
     check_protocol_version(genesis.genesis().protocol_version).map(|()| genesis)

@@ -9,7 +9,8 @@ use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::SetupError;
 use cybermesh_service::files::{PRIVATE, replace_with_mode, sync_folder_of};
 
-pub(super) const CONFIG: &str = "config.toml";
+/// The settings of a node, in its home.
+pub const CONFIG: &str = "config.toml";
 pub(super) const GENESIS: &str = "genesis.cbor";
 pub(super) const KEY: &str = "keys/validator.key";
 /// The folder of the API's certificate.

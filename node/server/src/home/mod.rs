@@ -64,7 +64,7 @@ pub(crate) use encryption::check_encryption;
 pub use install::{InstallPlan, install_chain, public_genesis};
 pub(crate) use kafka::inode;
 pub use kafka::redacted;
-pub use layout::{AUDIT, FIRST_CHANGES, make_folder};
+pub use layout::{AUDIT, CONFIG, FIRST_CHANGES, make_folder};
 pub(crate) use layout::{POSITIONS, SPOOL};
 pub use make::{JoinPlan, make_joining, new_keys, write_keys};
 pub use open::Home;

@@ -250,7 +250,11 @@ pub(super) fn lock(data: &Data) -> Result<File, SetupError> {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => {
             let what = format!("{} is in use", data.folder.display());
-            Err(SetupError::new(Code::ConfigHome, what, "another process runs on this home"))
+            Err(SetupError::new(
+                Code::ConfigHome,
+                what,
+                "another process runs on this home; stop the node first",
+            ))
         }
         Err(fs::TryLockError::Error(error)) => Err(SetupError::file(&data.lock, &error)),
     }

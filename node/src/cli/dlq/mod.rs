@@ -164,7 +164,9 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
             (Some(_), Err(_)) => "unknown",
             (Some(event), Ok(outcomes)) => outcomes.get(&event.id()).map_or("none known", |code| code.name()),
         };
-        let has_message = entry.code == Code::PolicyDenied.name() || entry.is_of_gateway();
+        // The note of a bundle names the event at fault, which need not be the event of this row.
+        let is_bundle = entry.events.len() > 1;
+        let has_message = entry.code == Code::PolicyDenied.name() || entry.is_of_gateway() || is_bundle;
         let message = if has_message { printable(&entry.note) } else { String::new() };
         vec![
             utc_from_ms(entry.time_ms),
