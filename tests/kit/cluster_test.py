@@ -20,13 +20,13 @@ from unittest.mock import patch
 
 import clusters
 from cybermesh import cbor, winner
-from cybermesh.kafka import follow
+from cybermesh.kafka import follow, highest_of_cluster
 from cybermesh.messages import AGENT_RECORD
 from cybermesh.protobuf import decode
 from cybermesh.records import COMMITS, GAP, NEXT, RecordVerifier
 from cybermesh.rules import POLICY, load_rules
 from kafka_test import _publish
-from support import KIT, TIMEOUT_S, Process, assert_equal, run, run_checks, until
+from support import KIT, TIMEOUT_S, Process, assert_equal, assert_in, run, run_checks, until
 
 
 def shown(example: str) -> str:
@@ -277,6 +277,15 @@ def a_label_of_the_detector_fires_a_policy_whose_rule_is_loaded(cluster: Cluster
     until("the policy's rule", lambda: origins() == [winner.POLICY])
 
 
+def a_missing_program_is_reported_with_the_remedy(_cluster: Cluster) -> None:
+    with patch.dict(os.environ, PATH="/nonexistent"):
+        try:
+            answer = str(highest_of_cluster(bytes(32), 0))
+        except OSError as error:
+            answer = str(error)
+    assert_in("install the program or pass `highest=`", answer, "the error")
+
+
 def main() -> int:
     """Runs all checks in order on one cluster and returns the exit code."""
     checks = (
@@ -290,6 +299,7 @@ def main() -> int:
         an_endless_answer_does_not_stop_the_load,
         the_agent_enforces_prefixes_and_their_exceptions,
         a_label_of_the_detector_fires_a_policy_whose_rule_is_loaded,
+        a_missing_program_is_reported_with_the_remedy,
     )
     with clusters.dev(f"{sys.argv[1]}/cybermesh", kind=Cluster) as cluster:
         return run_checks(checks, cluster)

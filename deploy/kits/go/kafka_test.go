@@ -89,6 +89,20 @@ func TestBusyProducerBundlesItsEventsWithoutAGap(t *testing.T) {
 	}
 }
 
+func TestEventOfAnotherNetworkOrTenantIsRefused(t *testing.T) {
+	_, kafka := startBroker(t)
+	ctx := limited(t)
+	producer := must(NewProducer(ctx, producerConfig(t, kafka)))
+	defer producer.Close()
+	for names, code := range map[[2]string]string{{"other", ""}: "event.field", {"", "other"}: "event.field", {"net", "acme"}: ""} {
+		event := finding(1)
+		event.Network, event.Tenant = names[0], names[1]
+		if _, err := producer.Send(ctx, event, nil); CodeOf(err) != code {
+			t.Errorf("the network and tenant %q got %v", names, err)
+		}
+	}
+}
+
 func TestCriticalEventOtherTypeAndSizeEndABundle(t *testing.T) {
 	var entries []queued
 	for seq := range uint64(9) {

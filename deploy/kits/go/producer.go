@@ -143,8 +143,14 @@ func (p *Producer) Resumed() []byte { return p.resumed }
 // Send queues an event and returns its id. `cursor` is the event's place in the caller's input, and may be nil.
 //
 // Send fills in the network, tenant, producer, stream, number and content hash, and a missing time or schema version.
-// An invalid event is refused and uses no number.
+// An invalid event, or one that names another network or tenant, is refused and uses no number.
 func (p *Producer) Send(ctx context.Context, event Event, cursor []byte) (Hash, error) {
+	if event.Network != "" && event.Network != p.config.Network {
+		return Hash{}, refuse("event.field", "the event has the network %q, but the producer has %q", event.Network, p.config.Network)
+	}
+	if event.Tenant != "" && event.Tenant != p.config.Tenant {
+		return Hash{}, refuse("event.field", "the event has the tenant %q, but the producer has %q", event.Tenant, p.config.Tenant)
+	}
 	content := plainHash(event.Payload)
 	event.Network, event.Tenant, event.Producer, event.Stream = p.config.Network, p.config.Tenant, p.kid[:], p.config.Stream
 	event.ContentSHA256 = content[:]

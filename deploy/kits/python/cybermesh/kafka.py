@@ -57,7 +57,12 @@ _Gathered = namedtuple("_Gathered", "event size cursor future encrypt")
 def highest_of_cluster(kid: bytes, stream: int) -> int:
     """Returns a stream's highest sequence number in the cluster, as the `cybermesh` program proves it."""
     asked = ["cybermesh", "--output", "json", "state", "show", "stream", f"{kid.hex()}/{stream}"]
-    answer = subprocess.run(asked, capture_output=True, text=True, check=False)
+    try:
+        answer = subprocess.run(asked, capture_output=True, text=True, check=False)
+    except FileNotFoundError:
+        raise OSError(
+            "cannot read the stream's highest sequence number: `cybermesh` is not on PATH; install the program or pass `highest=`"
+        ) from None
     if answer.returncode not in (0, 5):  # Exit code 5 means that the stream is unknown.
         raise OSError(f"cannot read the stream's highest sequence number from any node: {answer.stderr.strip()}")
     return json.loads(answer.stdout).get("highest_seq", 0)

@@ -8,27 +8,36 @@ import (
 	"cmp"
 	"context"
 	"flag"
+	"fmt"
 	"log"
 	"os"
 	"strconv"
+	"time"
 
 	"cybermesh"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kversion"
 )
 
 func main() {
 	broker := flag.String("broker", "127.0.0.1:9092", "host and port of a Kafka broker")
 	keyFile := flag.String("key", "", "private key file; CYBERMESH_PASSPHRASE opens an encrypted one")
+	dev := flag.Bool("dev", false, "use the older Kafka protocol that the broker of cybermesh dev needs")
 	flag.Parse()
+	kafka := []kgo.Opt{kgo.SeedBrokers(*broker)}
+	if *dev {
+		kafka = append(kafka, kgo.MaxVersions(kversion.V2_3_0()))
+	}
 	ctx := context.Background()
 
 	keys, err := cybermesh.OpenKeyFile(*keyFile, os.Getenv("CYBERMESH_PASSPHRASE"))
 	check(err)
 	input, err := os.Open(flag.Arg(0))
 	check(err)
+	check(ping(ctx, kafka))
 	producer, err := cybermesh.NewProducer(ctx, cybermesh.ProducerConfig{
-		Kafka: []kgo.Opt{kgo.SeedBrokers(*broker)}, Topic: "ai.anomalies.v1",
+		Kafka: kafka, Topic: "ai.anomalies.v1",
 		Keys: keys, Network: "cybermesh", Tenant: "acme", Journal: *keyFile + ".journal",
 	})
 	check(err)
@@ -46,6 +55,21 @@ func main() {
 		}
 	}
 	check(cmp.Or(lines.Err(), producer.Flush(ctx), producer.Close()))
+}
+
+// ping reports an unreachable broker, for which the producer would wait without end.
+func ping(ctx context.Context, kafka []kgo.Opt) error {
+	client, err := kgo.NewClient(kafka...)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	if err := client.Ping(ctx); err != nil {
+		return fmt.Errorf("cannot reach the broker; check -broker, and pass -dev for `cybermesh dev`: %w", err)
+	}
+	return nil
 }
 
 func check(err error) {

@@ -14,23 +14,29 @@ import (
 	"cybermesh"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kversion"
 )
 
 func main() {
 	broker := flag.String("broker", "127.0.0.1:9092", "host and port of a Kafka broker")
 	trusted := flag.String("genesis", "", "trusted hash of the genesis")
+	dev := flag.Bool("dev", false, "use the older Kafka protocol that the broker of cybermesh dev needs")
 	flag.Parse()
-	log.Fatal(follow(context.Background(), *broker, *trusted, flag.Arg(0)))
+	kafka := []kgo.Opt{kgo.SeedBrokers(*broker)}
+	if *dev {
+		kafka = append(kafka, kgo.MaxVersions(kversion.V2_3_0()))
+	}
+	log.Fatal(follow(context.Background(), kafka, *trusted, flag.Arg(0)))
 }
 
-func follow(ctx context.Context, broker, trusted, genesisFile string) error {
+func follow(ctx context.Context, kafka []kgo.Opt, trusted, genesisFile string) error {
 	chain, hashErr := cybermesh.ParseHash(trusted)
 	genesis, fileErr := os.ReadFile(genesisFile)
 	if err := cmp.Or(hashErr, fileErr); err != nil {
 		return err
 	}
 	follower, err := cybermesh.Follow(ctx, cybermesh.FollowerConfig{
-		Kafka: []kgo.Opt{kgo.SeedBrokers(broker)}, Genesis: genesis, Chain: chain, Topics: []string{"control.events.v1"},
+		Kafka: kafka, Genesis: genesis, Chain: chain, Topics: []string{"control.events.v1"},
 	})
 	if err != nil {
 		return err
