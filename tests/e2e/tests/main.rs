@@ -229,7 +229,7 @@ fn bridges() -> Vec<Trial> {
             bus_cost::run(&plan, base().as_deref(), size("RUNS", 3), size("PHASE_SECONDS", 20)).await
         }),
         scenario(&[Kafka, Release], "bus-rate", async |plan| {
-            bus_rate::run(&plan, base().as_deref(), size("RUNS", 3), size("EVENTS", 60_000)).await
+            bus_rate::run(&plan, base().as_deref(), size("RUNS", 3), size("EVENTS", 200_000)).await
         }),
     ]
 }

@@ -63,16 +63,29 @@ async fn measure(plan: &Plan, program: &Path, events: u64) -> Result<[f64; 2], T
     Ok(figures)
 }
 
+/// Returns the settings in the program's own language. A gateway without presets has no templates either.
+fn gateway_settings(program: &Path) -> Result<String, TestError> {
+    let help = Command::new(program).args(["gateway", "--help"]).output()?.stdout;
+    if String::from_utf8_lossy(&help).contains("--suricata") {
+        return Ok(gateway_kills::SETTINGS.to_owned());
+    }
+    let settings = gateway_kills::SETTINGS.replace("number = 0", "number = 0\nformat = \"json\"");
+    Ok(settings.replace(r#""${record.src}""#, r#"{ at = "/src" }"#))
+}
+
 /// Runs the gateway until the topic has stopped growing.
 async fn fill_topic(cluster: &mut Cluster, program: &Path, connection: &Connection) -> Result<(), TestError> {
     let folder = cluster.folder.path();
     // The broker remembers the offsets of a group, and so each run has its own.
     let group = format!("group = \"run{}\"", folder.file_name().unwrap_or_default().display());
-    std::fs::write(folder.join("gateway.toml"), group + gateway_kills::SETTINGS)?;
+    std::fs::write(folder.join("gateway.toml"), group + &gateway_settings(program)?)?;
     let mut gateway = Command::new(program);
     gateway.args(["gateway", "--config", "gateway.toml", "--key", "net/producers/det-1.key"]);
     gateway.args(["--broker", &connection.bootstrap]).env("CYBERMESH_HOME", folder.join("net"));
-    gateway.env("CYBERMESH_TOKEN_FILE", folder.join("net/client.token"));
+    let token = folder.join("net/client.token");
+    if token.exists() {
+        gateway.env("CYBERMESH_TOKEN_FILE", token);
+    }
     cluster.programs.spawn("gateway", &gateway, Signal::TERM)?;
 
     let reader = Reader::new(connection, "cybermesh-e2e", true).map_err(std::io::Error::other)?;
