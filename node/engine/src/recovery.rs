@@ -18,8 +18,8 @@ use crate::{EngineError, clock};
 
 /// Leader election depends on the headers of the last 11 windows of 2n views.
 const WINDOWS: u64 = 11;
-/// With a lost store or an empty state, recovery loads at most 1,024 blocks above the applied height. The core requests a
-/// longer chain from its peers in chunks.
+/// After a lost store, recovery loads at most 1,024 blocks above the applied height. The core requests a longer chain
+/// from its peers in chunks. A certificate that far above the applied height shows a lost state store.
 const BLOCKS_ABOVE_MAX: usize = 1024;
 /// After a rollback of all validators, no peer serves a longer chain. Recovery therefore loads the lowest 16,384 blocks,
 /// which are about two days of empty blocks and 200 MB with four validators. The next start loads the following ones.
@@ -181,7 +181,8 @@ impl Recovery<'_> {
 
     /// Returns `tips` and their stored ancestors above `height`, lowest first, within the limits.
     fn blocks_above(&self, height: Height, tips: Vec<BlockId>) -> Result<Vec<Arc<Block>>, EngineError> {
-        let is_far_behind = self.lost_store || height == self.genesis.committee().root.height;
+        let far = Height::new(height.get().saturating_add(BLOCKS_ABOVE_MAX as u64));
+        let is_lost = self.lost_store || self.payload.certificate_from(far)?.is_some();
         let mut found = BTreeMap::new();
         for tip in tips {
             let mut next = tip;
@@ -191,7 +192,7 @@ impl Recovery<'_> {
                 if found.insert(key, Arc::new(block)).is_some() {
                     break;
                 }
-                if is_far_behind && found.len() > BLOCKS_ABOVE_MAX {
+                if is_lost && found.len() > BLOCKS_ABOVE_MAX {
                     return Ok(Vec::new());
                 }
                 if found.len() > BLOCKS_UNDONE_MAX {
@@ -266,9 +267,9 @@ mod tests {
     }
 
     #[test]
-    fn long_chain_of_unapplied_blocks_is_loaded_only_onto_a_state_that_was_kept() {
+    fn long_chain_of_unapplied_blocks_is_loaded_only_without_a_lost_store() {
         let node = TestNode::new();
-        let (shared, chain) = (&node.shared, node.chain(BLOCKS_ABOVE_MAX as u64 + 2));
+        let (shared, chain) = (&node.shared, node.chain(BLOCKS_ABOVE_MAX as u64 + 1));
         let ids: Vec<_> = chain.iter().map(|block| block.header.id()).collect();
         let bytes: Vec<_> = chain.iter().map(|block| encode_canonical(&**block)).collect();
         let payloads: Vec<_> =
@@ -283,12 +284,13 @@ mod tests {
             state: &shared.state,
             payload: &shared.payload,
         };
-        let (first, tip) = (Height::new(1), ids[BLOCKS_ABOVE_MAX + 1]);
-        let within = recovery.blocks_above(first, vec![ids[BLOCKS_ABOVE_MAX]]).unwrap();
-        assert_eq!(within, chain[1..=BLOCKS_ABOVE_MAX]);
-        assert!(recovery.blocks_above(first, vec![tip]).unwrap().is_empty());
+        let above = |tip: usize| recovery.blocks_above(Height::ZERO, vec![ids[tip - 1]]).unwrap();
+        assert_eq!(above(BLOCKS_ABOVE_MAX), chain[..BLOCKS_ABOVE_MAX]);
+        assert!(above(BLOCKS_ABOVE_MAX + 1).is_empty());
         recovery.lost_store = false;
-        assert!(recovery.blocks_above(Height::ZERO, vec![tip]).unwrap().is_empty());
-        assert_eq!(recovery.blocks_above(first, vec![tip]).unwrap(), chain[1..]);
+        assert_eq!(recovery.blocks_above(Height::ZERO, vec![ids[BLOCKS_ABOVE_MAX]]).unwrap(), chain);
+        let certified = Height::new(BLOCKS_ABOVE_MAX as u64);
+        shared.payload.put(&[Payload::Certificate(certified, b"certificate")]).unwrap();
+        assert!(recovery.blocks_above(Height::ZERO, vec![ids[BLOCKS_ABOVE_MAX]]).unwrap().is_empty());
     }
 }

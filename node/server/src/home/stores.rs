@@ -219,7 +219,7 @@ fn check_record_format(folder: &Path, found: &FoundRecord) -> Result<(), SetupEr
         return Ok(());
     }
     let what = format!("{} is of a newer program", folder.display());
-    let note = "the safety record is unchanged; run the release that last ran here, which data/program names";
+    let note = "this program cannot read the safety record, and leaves it unchanged; data/program names the release that last ran here";
     Err(SetupError::new(Code::StoreTooNew, what, note))
 }
 
