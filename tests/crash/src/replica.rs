@@ -102,8 +102,15 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Installs a finished import, creates missing stores and opens both stores, as a starting node does.
+    /// Opens and migrates the stores, as a starting node does.
     pub(crate) fn start(directory: &Path) -> Result<Self, CrashError> {
+        let replica = Self::open(directory)?;
+        replica.state.migrate()?;
+        Ok(replica)
+    }
+
+    /// Installs a finished import, creates missing stores and opens both stores.
+    pub(crate) fn open(directory: &Path) -> Result<Self, CrashError> {
         let [state, payload] = ["state", "payload"].map(|name| directory.join(name));
         let owner = owner()?;
         install(&state, &payload, &owner, &memory())?;
@@ -119,8 +126,7 @@ impl Replica {
         }
         Ok(Self {
             payload: PayloadStore::open(&payload, &owner, &memory())?,
-            state: StateStore::open(&state, &owner, &memory())
-                .and_then(|state| state.migrate().map(|()| state))?,
+            state: StateStore::open(&state, &owner, &memory())?,
         })
     }
 

@@ -181,17 +181,18 @@ pub fn migrate_on_full_disk(disk: &Path) -> Result<u64, CrashError> {
     for round in 0.. {
         std::fs::create_dir(&directory)?;
         bench.before.cut(Survival::Nothing, &mut bench.random, &directory)?;
+        // The disk fills after the stores are open, because opening needs more space than this small migration.
+        let replica = Replica::open(&directory)?;
         let mut file = std::fs::File::create(&filler)?;
         let filled = std::io::copy(&mut std::io::repeat(1), &mut file);
         ensure(filled.is_err(), || "the disk never fills".to_owned())?;
         file.set_len(file.metadata()?.len().saturating_sub(round * FREE_STEP_BYTES))?;
-        match Replica::start(&directory) {
-            Ok(_) => break,
-            Err(CrashError::Store(StateError::Full { .. })) => {
-                interrupted += u64::from(is_migrated(&directory)?)
-            }
-            Err(other) => return Err(other),
+        match replica.state.migrate() {
+            Ok(()) => break,
+            Err(StateError::Full { .. }) => interrupted += u64::from(is_migrated(&directory)?),
+            Err(other) => return Err(other.into()),
         }
+        drop(replica);
         file.set_len(0)?;
         bench.recover(&directory, &format!("full disk in round {round}"))?;
         std::fs::remove_dir_all(&directory)?;
