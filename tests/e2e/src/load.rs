@@ -333,6 +333,10 @@ impl Session {
                     if self.on_reply(&mut call, &reply)? {
                         last_outcome = Instant::now();
                     }
+                    // Like the client library, the load leaves a node that has become too old.
+                    if reply.refused.iter().any(|refused| refused.note.starts_with("upgrade needed")) {
+                        return Ok(());
+                    }
                 }
                 _ = ticks.tick() => {
                     if !*end.borrow() {
