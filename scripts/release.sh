@@ -2,7 +2,7 @@
 # `make release` writes the files of a release to DIST (dist). docs/internals/releases.md lists them.
 # BINARIES names a folder with prebuilt programs. IMAGE (cybermesh) is the name under which the image will be published.
 . "$(dirname "$0")/steps.sh"
-[ -n "${BINARIES:-}" ] || announce dist/release/cybermesh 35
+[ -n "${BINARIES:-}" ] || announce dist/release/cybermesh 40
 begin release release
 . scripts/dist.sh
 image=${IMAGE:-cybermesh}:$version
