@@ -225,9 +225,9 @@ class SignedProducer:
     def _highest_own(self, values: list, stream: int, highest: int) -> int:
         """Raises `highest` to the stream's highest signed number. Any writer can forge numbers, and copy other streams."""
         claimed = []
-        for value in values:
+        # For speed, the scan decodes only records that contain the key's id, and only their last event.
+        for value in (value for value in values if self.kid in value):
             with suppress(Refusal):
-                # Decoding only the last event keeps the scan fast.
                 for event in map(decode_event, decode_wrapper(BUNDLE, value, BUNDLE_BYTES_MAX).events[-1:]):
                     if (event.producer, event.stream) == (self.kid, stream) and event.seq > highest:
                         claimed.append((event.seq, value))
