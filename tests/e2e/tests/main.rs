@@ -127,7 +127,7 @@ fn disks() -> Vec<Trial> {
 
 fn operation() -> Vec<Trial> {
     vec![
-        scenario(&[Cluster], "steady-load", async |mut plan| {
+        scenario(&[Cluster, Release], "steady-load", async |mut plan| {
             // Small caches and buffers fill quickly, so any later memory growth has another cause.
             let small = [("storage.cache_mib", "8"), ("storage.buffer_mib", "4")];
             plan.settings.extend(small.map(|(name, mib)| (name.to_owned(), mib.to_owned())));
@@ -141,10 +141,10 @@ fn operation() -> Vec<Trial> {
             Ok(tables::lines("done", governance::run(&plan).await?))
         }),
         scenario(&[Cluster], "removal", async |plan| removal::run(&plan, true).await.map(tables::removal)),
-        scenario(&[Cluster], "stream-fanout", async |plan| {
+        scenario(&[Cluster, Release], "stream-fanout", async |plan| {
             Ok(tables::stream_fanout(&stream_fanout::run(&plan, 1000, 20, 90).await?))
         }),
-        scenario(&[Cluster], "connection-flood", async |plan| {
+        scenario(&[Cluster, Release], "connection-flood", async |plan| {
             Ok(tables::connection_flood(&connection_flood::run(&plan).await?))
         }),
         scenario(&[Cluster, Release], "lanes", async |plan| {
@@ -178,7 +178,7 @@ fn bus() -> Vec<Trial> {
         scenario(&[Kafka], "kafka", kills),
         scenario(&[Kafka, Secure], "kafka-secure", kills),
         scenario(&[Kafka], "broker-outage", async |plan| broker_outage::run(&plan, 60).await),
-        scenario(&[Kafka], "long-outage", async |plan| {
+        scenario(&[Kafka, Release], "long-outage", async |plan| {
             Ok(tables::long_outage(&long_outage::run(&plan).await?))
         }),
         scenario(&[Kafka], "topic-changes", async |plan| {
@@ -239,10 +239,10 @@ fn bus_attacks() -> Vec<Trial> {
         scenario(&[Kafka], "censoring-validator", async |plan| {
             Ok(tables::censoring_validator(&censoring_validator::run(&plan).await?))
         }),
-        scenario(&[Kafka], "event-flood", async |plan| {
+        scenario(&[Kafka, Release], "event-flood", async |plan| {
             Ok(tables::event_flood(&event_flood::run(&plan, 50_000).await?))
         }),
-        scenario(&[Kafka], "quotas", async |plan| {
+        scenario(&[Kafka, Release], "quotas", async |plan| {
             quotas::run(&Plan { producers: 50, ..plan }, size("PHASE_SECONDS", 60)).await
         }),
         scenario(&[Kafka, Release], "migration", async |plan| {
