@@ -92,11 +92,7 @@ async fn run_queries(node: &Node, events: u64, cases: u64) {
         let mut answer = String::new();
         link.read_to_string(&mut answer).await.unwrap();
         times.push(begin.elapsed());
-        assert_eq!(
-            answer.matches(&format!("\"case-{case}\"")).count() as u64,
-            EVENTS_PER_CASE.min(events),
-            "{answer}"
-        );
+        assert_eq!(events_of(&format!("case-{case}"), &answer), EVENTS_PER_CASE.min(events), "{answer}");
     }
     line("timeline of a case, 100 events", times);
 
@@ -115,6 +111,13 @@ async fn run_queries(node: &Node, events: u64, cases: u64) {
     }
     line("row of a subject with its proof", fetched);
     line("row with its proof, verified by the client", proven);
+}
+
+/// Counts the events of a case in an HTTP answer with a timeline.
+fn events_of(case: &str, answer: &str) -> u64 {
+    let timeline: serde_json::Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let listed = timeline["events"].as_array().into_iter().flatten();
+    listed.filter(|entry| entry["event"]["correlation_id"] == case).count() as u64
 }
 
 /// Maps a counter to a pseudo-random number.

@@ -3,7 +3,7 @@
 //!
 //! `EVENTS=1000000 cargo bench -p cybermesh-state --bench blocks` prints CPU time and wall time in µs per
 //! event for a new store, and then compares a new store with a store of `EVENTS` events. Events about `unscored`
-//! subjects change only the producers' stream rows, which is 0.2 rows per event in a block of 5,000. The figures
+//! subjects change only the producers' stream rows, which is 0.25 rows per event in a block of 4,000. The figures
 //! exclude decoding, which a node does earlier on other threads.
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
@@ -20,6 +20,7 @@ use cybermesh_executor::tree::{self, Tree, TreeView as _};
 use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::consensus::BatchRef;
+use cybermesh_proto::limits::BATCH_TRANSACTIONS_MAX;
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, ItemId};
@@ -34,8 +35,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const BLOCKS: u64 = 8;
 /// The number of blocks that each store gets for a row of the comparison.
 const COMPARED_BLOCKS: u64 = 32;
+/// The number of events in the largest block. Each block has one batch.
+const LARGE: usize = 4000;
+const _: () = assert!(LARGE <= BATCH_TRANSACTIONS_MAX);
 /// The numbers of events in a block.
-const BLOCK_SIZES: [usize; 3] = [100, 1000, 5000];
+const BLOCK_SIZES: [usize; 3] = [100, 1000, LARGE];
 /// The number of point reads, and of proofs, to measure.
 const READS: u32 = 4000;
 
@@ -212,7 +216,7 @@ impl Bench {
     fn store(&mut self, events: usize) {
         self.load.set_subjects(Subjects::Unscored);
         let before = self.bytes();
-        (0..events / 5000).for_each(|_| self.block(5000, false, &mut Cost::default()));
+        (0..events / LARGE).for_each(|_| self.block(LARGE, false, &mut Cost::default()));
         let bytes = self.bytes() - before;
         println!("\n{events} events stored: {:.0} bytes each", bytes as f64 / events as f64);
         for (name, bytes) in self.store.reader().table_bytes().unwrap() {
@@ -262,5 +266,5 @@ fn main() {
     filled.parts();
     let mut hybrid = Bench::new(10_000, true);
     println!("\nwith Ed25519 and ML-DSA-44 signatures:");
-    hybrid.line("unscored", Subjects::Unscored, 5000, true);
+    hybrid.line("unscored", Subjects::Unscored, LARGE, true);
 }

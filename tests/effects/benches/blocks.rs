@@ -16,6 +16,11 @@ use cybermesh_executor::secret::Secret;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::ValidatorIndex;
+use cybermesh_proto::limits::BATCH_TRANSACTIONS_MAX;
+
+/// The number of events in the largest block. Each block has one batch.
+const LARGE: usize = 4000;
+const _: () = assert!(LARGE <= BATCH_TRANSACTIONS_MAX);
 
 struct Cost {
     decode: f64,
@@ -34,7 +39,7 @@ fn main() {
     );
     for hybrid in [false, true] {
         for subjects in [Subjects::Unscored, Subjects::Zipf(10_000), Subjects::Zipf(1_000_000)] {
-            for block in [100, 1000, 5000] {
+            for block in [100, 1000, LARGE] {
                 row(subjects, hybrid, block);
             }
         }
@@ -47,7 +52,7 @@ fn row(subjects: Subjects, hybrid: bool, block: usize) {
     let warm = if subjects == Subjects::Unscored { 2 } else { 20 };
     for number in 0..warm {
         let now = BEGIN_MS + number;
-        let items = load.items(5000, now, hybrid);
+        let items = load.items(LARGE, now, hybrid);
         fixture.batches(now, vec![items]);
     }
     let costs: Vec<_> = (0..5)
