@@ -81,15 +81,16 @@ fn decrypt(dev: &Dev, event: &str) -> Value {
     dev.line(&format!("event why {event} --reader-key soc.key --persons producers/persons"))
 }
 
-/// Returns the files below a folder that contain a text.
+/// Returns the files below a folder that contain half of a text. A header in RocksDB's log can cut the text in two.
 fn files_with(folder: &Path, text: &str) -> Vec<String> {
+    let halves: [&str; 2] = text.split_at(text.len() / 2).into();
     let mut found = Vec::new();
     for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
         // A node may delete a file meanwhile, and a socket has no content.
         let bytes = fs::read(&path).unwrap_or_default();
         if path.is_dir() {
             found.extend(files_with(&path, text));
-        } else if String::from_utf8_lossy(&bytes).contains(text) {
+        } else if halves.iter().any(|half| String::from_utf8_lossy(&bytes).contains(half)) {
             found.push(path.display().to_string());
         }
     }

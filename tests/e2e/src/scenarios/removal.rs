@@ -102,11 +102,15 @@ async fn check_excluded(
 }
 
 /// Searches a file or a folder. A file that vanishes meanwhile counts as empty.
+///
+/// RocksDB's log has a header every 32 KiB, which can cut the secret in two. One of its halves then stays whole.
 fn contains_secret(path: &Path) -> bool {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().any(|entry| contains_secret(&entry.path())),
         Err(_) => {
-            fs::read(path).is_ok_and(|bytes| bytes.windows(SECRET.len()).any(|window| window == SECRET))
+            let bytes = fs::read(path).unwrap_or_default();
+            let (first, second) = SECRET.split_at(SECRET.len() / 2);
+            [first, second].iter().any(|half| bytes.windows(half.len()).any(|window| window == *half))
         }
     }
 }
