@@ -35,7 +35,6 @@ PRODUCERS = ("edge-1", "edge-2")
 FILL_SECONDS = 30
 # A node keeps at least 2,048 heights, so after a short fill it needs some more rounds of 10 s before it prunes.
 PRUNE_ROUNDS_MAX = 60
-BEYOND_WINDOW = "event.beyond_span"
 
 
 def read_metrics(cluster: Cluster) -> dict[str, str]:
@@ -56,7 +55,7 @@ def knows(program: str, option: str) -> bool:
     return option in run([program, "bench", "--help"])
 
 
-def bench(cluster: Cluster, rate: int, seconds: int, subjects: str, bundle: int | None, signatures="hybrid", repeats=3) -> dict:
+def bench(cluster: Cluster, rate: int, seconds: int, subjects: str, bundle: int | None, signatures="hybrid") -> dict:
     """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which."""
     command = [cluster.program, "bench", "--output", "json", "--signatures", signatures, "--rate", rate, "--seconds", seconds]
     for option, value in (("--subjects", subjects), ("--bundle", bundle)):
@@ -72,9 +71,6 @@ def bench(cluster: Cluster, rate: int, seconds: int, subjects: str, bundle: int 
     others = {other["code"]: other["events"] for other in result["other_outcomes"]}
     shown = (f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "us_per_event_and_node"))
     print(f"{cluster.program}: {rate}/s, {subjects}, bundle {bundle}:", ", ".join(shown), others or "", flush=True)
-    # An overloaded round leaves unused numbers, and the stream pauses when its window reaches them. That says nothing about speed.
-    if BEYOND_WINDOW in others and repeats:
-        return bench(cluster, rate, seconds, subjects, bundle, signatures, repeats - 1)
     return row | {"kept": done.returncode == 0}
 
 

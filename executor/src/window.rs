@@ -49,31 +49,14 @@ pub fn is_used(view: &dyn View, producer: ProducerId<'_>, stream: u32, seq: u64)
         .is_some_and(|chunk| chunk.contains(offset)))
 }
 
-/// Returns whether `seq` advances the window without waiting, which requires that at least half of the
-/// numbers left behind are used.
+/// Returns whether `seq`, which is beyond the window, advances it without waiting. That requires that at least a quarter
+/// of the numbers from `low` up to `seq` are used.
 ///
-/// `bitmap` reads a chunk. Chunks are read only if the stream has enough used numbers in total, so repeated
-/// events far beyond the window stay cheap.
-pub fn moves_at_once(
-    stream: &Stream,
-    seq: u64,
-    mut bitmap: impl FnMut(u64) -> Result<Option<Chunk>, ViewError>,
-) -> Result<bool, ViewError> {
-    let (first, below_low) = split(stream.low);
-    let end = seq.saturating_sub(SPAN).div_ceil(CHUNK_SEQS);
-    let left = end.saturating_sub(first).saturating_mul(CHUNK_SEQS);
-    if stream.above.saturating_add(below_low).saturating_mul(2) < left {
-        return Ok(false);
-    }
-    let mut used = 0_u64;
-    for number in first..end.min(first.saturating_add(CHUNKS_MAX)) {
-        let mut chunk = bitmap(number)?.unwrap_or_else(|| Chunk::new(0, 0));
-        if number == first {
-            chunk.fill(below_low);
-        }
-        used = used.saturating_add(chunk.used());
-    }
-    Ok(used.saturating_mul(2) >= left)
+/// The rule must look at the whole window. If it judged only the numbers left behind, an old hole would refuse new events,
+/// and these would leave the next hole.
+#[must_use]
+pub fn moves_at_once(stream: &Stream, seq: u64) -> bool {
+    stream.above.saturating_mul(4) >= seq.saturating_sub(stream.low)
 }
 
 /// The window of one stream during an update.
@@ -148,9 +131,7 @@ impl Window<'_, '_> {
         if seq < self.stream.low.saturating_add(SPAN) {
             return self.consume(seq);
         }
-        let state = &mut self.ctx.state;
-        let key = |chunk| keys::chunk(self.producer, self.number, chunk);
-        if moves_at_once(&self.stream, seq, |chunk| Ok(state.get(&key(chunk))?.cloned()))? {
+        if moves_at_once(&self.stream, seq) {
             self.advance_past(seq.saturating_sub(SPAN))?;
             return self.consume(seq);
         }

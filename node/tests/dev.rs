@@ -273,11 +273,13 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
             .send("ai.anomalies.v1", &Record { key: Some(vec![7]), value, ..Record::default() }, 0)
             .unwrap();
     };
-    // The window moves past a chunk at once if half of its sequence numbers are used. Number 1 stays unused.
-    for seqs in [2..=CHUNK_SEQS / 2 + 1, SPAN + 1..=SPAN + 1] {
-        seqs.clone().for_each(|seq| send(seq, "198.51.100.3"));
-        dev.until(&["state", "show", "stream", &stream], |answer| answer["highest_seq"] == *seqs.end());
-    }
+    // Number 1 stays unused, so the last event must wait for `gap_ms`. Its window then closes the gap.
+    dev.govern(&["gov", "propose", "change-parameters", "gap_ms=60000"]);
+    send(2, "198.51.100.3");
+    send(SPAN + 1, "198.51.100.3");
+    dev.until(&["dlq", "stats", "--code", "event.beyond_span"], |answer| answer["result"] == "1 dead letter");
+    let waited = dev.ask(&["dlq", "retry", "--all", "--code", "event.beyond_span", "--within", "180"]);
+    assert_eq!(dev.ask(&["state", "show", "stream", &stream])["highest_seq"], SPAN + 1, "{waited}");
     send(1, "198.51.100.4");
     send(2, "198.51.100.5");
     dev.until(&["dlq", "list", "--code", "event.seq_used"], |answer| {
@@ -307,9 +309,9 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
     bundle_across_the_end_of_a_closed_gap_loses_no_event(dev, sender, producer);
 }
 
-/// The first chunk of stream 7 is closed, so a block applies only the second event.
+/// Half a span and one chunk of stream 7 are closed, so a block applies only the second event.
 fn bundle_across_the_end_of_a_closed_gap_loses_no_event(dev: &Dev, sender: &Sender, producer: &mut Producer) {
-    producer.seq = CHUNK_SEQS;
+    producer.seq = SPAN / 2 + CHUNK_SEQS;
     let events = ["198.51.100.20", "198.51.100.21"].map(|subject| Event { stream: 7, ..finding(subject, 0) });
     let value = Some(producer.sign_bundle(events).unwrap());
     sender.send("ai.anomalies.v1", &Record { key: Some(vec![7]), value, ..Record::default() }, 0).unwrap();

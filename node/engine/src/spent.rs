@@ -167,8 +167,7 @@ fn bundle_outcome(
         if seq >= seqs.end {
             let is_early =
                 time_ms(state, state.newest().height)? < next_try_ms(state, &signed.id(), &stream)?;
-            let bitmap = |chunk| read(state, &keys::chunk(producer, number, chunk));
-            let must_wait = is_early && !moves_at_once(&stream, seq, bitmap)?;
+            let must_wait = is_early && !moves_at_once(&stream, seq);
             return Ok(must_wait.then_some(Code::EventBeyondSpan));
         }
         if seq >= seqs.start || (seq >= stream.low && !is_used(state, producer, number, seq)?) {
@@ -224,13 +223,14 @@ mod tests {
     use std::sync::Arc;
 
     use cybermesh_executor::tree::TreeView as _;
+    use cybermesh_executor::view::Writes;
     use cybermesh_fixtures::events::{anomaly, bundle, signed, signed_redrive};
     use cybermesh_keys::Signer as _;
     use cybermesh_proto::consensus::ItemKind;
     use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
     use cybermesh_proto::message::pb::event::v1::Event;
     use cybermesh_proto::wire::encode_canonical;
-    use cybermesh_state::fixtures::{BlockShape, block_with_state};
+    use cybermesh_state::fixtures::{BlockShape, TestBlock, block_with_state};
 
     use super::*;
     use crate::registry::StateRegistry;
@@ -239,6 +239,12 @@ mod tests {
     fn decide(node: &mut TestNode, items: &[Item]) {
         let batch = node.batch_of(1, 1, items.to_vec());
         node.apply_first_with(&Arc::default(), &[batch]);
+    }
+
+    fn block_writing(node: &TestNode, writes: Writes) -> TestBlock {
+        let state = &node.shared.state;
+        let tree = state.current().tree().update(&writes, |_| Digest::ZERO).unwrap();
+        block_with_state(state, &node.owner(), &BlockShape::default(), writes, tree)
     }
 
     fn checked(node: &TestNode, item: Item) -> CheckedItem {
@@ -284,11 +290,19 @@ mod tests {
     }
 
     #[test]
-    fn an_event_beyond_the_window_is_admitted_again_once_half_of_the_first_chunk_is_used() {
+    fn event_beyond_the_window_is_admitted_again_once_a_quarter_of_the_window_is_used() {
         let mut node = TestNode::new();
-        let events: Vec<_> = [SPAN + 1].into_iter().chain(2..=513).map(|seq| event(&node, 0, seq)).collect();
-        decide(&mut node, &events);
-        assert_eq!(answer(&node, event(&node, 0, SPAN + 1)), "admitted");
+        let far = event(&node, 0, SPAN + 1);
+        let id = checked(&node, far.clone()).id();
+        let key = keys::stream(ProducerId { tenant: "acme", kid: node.producer.key_list().kid() }, 0);
+        for (above, expected) in [(SPAN / 4 - 1, "event.beyond_span"), (SPAN / 4, "admitted")] {
+            let stream = Stream { above, top: above + 1, ..Stream::default() };
+            let mut block = block_writing(&node, vec![(key.clone(), Some(encode_canonical(&stream)))]);
+            let ordered = &mut block.applied.items[0];
+            (ordered.id, ordered.outcome) = (id, Code::EventBeyondSpan.number());
+            node.state.as_mut().unwrap().commit(&block.commit()).unwrap();
+            assert_eq!(answer(&node, far.clone()), expected);
+        }
     }
 
     fn bundle_of(node: &TestNode, seqs: std::ops::RangeInclusive<u64>) -> Item {
@@ -340,13 +354,11 @@ mod tests {
     #[test]
     fn operator_learns_nothing_about_the_redrives_of_another_tenant() {
         let mut node = TestNode::new();
-        let (state, kid) = (node.shared.state.clone(), node.producer.key_list().kid());
+        let kid = node.producer.key_list().kid();
         let done = encode_canonical(&Redriven { attempts: 1, applied: 1 });
         let tenants = ["acme", "globex"];
         let row = |tenant| (keys::redriven(ProducerId { tenant, kid }, 0, 1), Some(done.clone()));
-        let writes = tenants.map(row).to_vec();
-        let tree = state.current().tree().update(&writes, |_| Digest::ZERO).unwrap();
-        let block = block_with_state(&state, &node.owner(), &BlockShape::default(), writes, tree);
+        let block = block_writing(&node, tenants.map(row).to_vec());
         node.state.as_mut().unwrap().commit(&block.commit()).unwrap();
         let answers = tenants.map(|tenant| answer(&node, redrive(&node, tenant, 0, 0)));
         assert_eq!(answers, ["redrive.repeated", "admitted"]);

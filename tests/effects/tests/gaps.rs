@@ -1,12 +1,15 @@
 //! Tests redrives of events whose sequence numbers were closed unused. No validator has verified such an
 //! event before.
 
+use std::collections::HashSet;
+use std::ops::RangeInclusive;
+
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
-use cybermesh_effects::items::{event, signed, signed_with, with_payload};
+use cybermesh_effects::items::{bundle, event, signed, signed_with, with_payload};
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{chain_of, decide};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::keys;
+use cybermesh_executor::rows::{ProducerId, Stream, keys};
 use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::subject::Subject;
 use cybermesh_executor::window::SPAN;
@@ -16,6 +19,7 @@ use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, MlDsa, SignatureCheck, Zip215Item};
+use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -119,6 +123,33 @@ fn stream_that_keeps_losing_numbers_waits_only_once() {
         }
     }
     assert_eq!(refused, Vec::from_iter(88..98));
+}
+
+/// If the hole refused new events, these would leave a larger hole one span later.
+#[test]
+fn old_hole_refuses_nothing_once_a_quarter_of_the_window_is_used() {
+    let det = Account::producer("det-1", "acme");
+    let mut history = history(&[&det]);
+    let mut send = |seqs: RangeInclusive<u64>| {
+        let events: Vec<_> = seqs.map(|seq| event(&det, 0, seq, NOW, "mailbox", "x@y")).collect();
+        let blocks = events.chunks(8 * BUNDLE_EVENTS_MAX);
+        let bundles =
+            |block: &[Event]| block.chunks(BUNDLE_EVENTS_MAX).map(|one| bundle(&det, one)).collect();
+        blocks.flat_map(|block| codes(&history.block(NOW, bundles(block)))).collect::<HashSet<_>>()
+    };
+    let (applied, beyond) = (HashSet::from([Code::EventApplied]), HashSet::from([Code::EventBeyondSpan]));
+    // The hole is 1025–5120. The numbers above it let the window advance by four chunks.
+    let (low, above) = (1025, SPAN / 4 + 1000);
+    let farthest = low + 4 * above;
+    assert_eq!([send(1..=1024), send(5121..=5120 + above)], [applied.clone(), applied.clone()]);
+    assert_eq!(send(farthest + 1..=farthest + 1), beyond);
+    assert_eq!(send(farthest..=farthest + 1), applied);
+
+    let producer = ProducerId { tenant: "acme", kid: det.kid() };
+    let stream: Stream = history.fixture.row(&keys::stream(producer, 0)).unwrap();
+    assert_eq!((stream.low, stream.above), (5121 + above, 2));
+    let [AuditEntry::GapClosed(closed)] = &entries(&history)[..] else { panic!("{:?}", entries(&history)) };
+    assert_eq!((closed.first.get(), closed.last.get(), closed.bitmap), (low, 5120, None));
 }
 
 #[test]

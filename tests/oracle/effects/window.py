@@ -89,7 +89,7 @@ class Stream:
         leaves, has_waited = [], False
         if seq >= self.low + SPAN:
             start = start_of(chunk_of(seq - SPAN) + 1)
-            if not self._is_half_used(start):
+            if 4 * self._used_above_low() < seq - self.low:
                 if self.beyond_ms is None:
                     self.beyond_ms = now
                 if now < self.beyond_ms + gap_ms:
@@ -125,11 +125,9 @@ class Stream:
         self.low, self.beyond_ms = low, None
         self.chunks = {number: chunk for number, chunk in self.chunks.items() if start_of(number + 1) > low}
 
-    def _is_half_used(self, start: int) -> bool:
-        left = start - start_of(chunk_of(self.low))
-        chunks = [chunk for number, chunk in self.chunks.items() if start_of(number) < start]
-        used = sum(chunk.bits.bit_count() for chunk in chunks)
-        return 2 * used >= left
+    def _used_above_low(self) -> int:
+        # The chunk of `low` has a bit for each of its numbers below `low`.
+        return sum(chunk.bits.bit_count() for chunk in self.chunks.values()) - (self.low - 1) % CHUNK
 
     def _advance(self, start: int) -> list:
         """Advances the window.

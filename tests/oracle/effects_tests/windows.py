@@ -84,15 +84,19 @@ def waiting_begins_anew_when_low_changes():
     consume(stream, SPAN + 5, now=T0 + 2 * GAP)
 
 
-def half_used_range_is_closed_without_waiting():
+def old_hole_refuses_nothing_once_a_quarter_of_the_window_is_used():
+    stream, low, above = Stream(), 1_025, SPAN // 4 + 1_000
+    farthest = low + 4 * above
+    consume(stream, *range(1, low), *range(5_121, 5_121 + above))
+    assert_equal(stream.claim(farthest + 1, T0, GAP)[0], "event.beyond_span")
+    assert_equal(consume(stream, farthest, farthest + 1), [("gap_closed", low, 5_120, None)])
+    assert_equal((stream.low, stream.ranges()), (5_121 + above, [[farthest, farthest + 1]]))
+
+
+def seqs_below_low_do_not_count_as_used():
     stream = Stream()
-    consume(stream, *range(1, 512))
-    assert_equal(stream.claim(SPAN + 1_000, T0, GAP)[0], "event.beyond_span")
-    consume(stream, 513)
-    assert_equal(stream.low, 512)
-    # The chunk has 512 used numbers: 511 below `low` and one above.
-    leaves = consume(stream, SPAN + 1_000)
-    assert_equal(leaves, [("gap_closed", 1, 1_024, bits(*range(1, 512), 513))])
+    consume(stream, 1, *range(3, 2 + SPAN // 4))
+    assert_equal(stream.claim(SPAN + 2, T0, GAP)[0], "event.beyond_span")
 
 
 def seqs_that_stay_in_the_window_do_not_advance_it():
