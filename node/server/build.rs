@@ -33,7 +33,10 @@ fn console_module(out_dir: &Path) -> Result<String, Box<dyn Error>> {
     let module = folder.join("verifier.wasm");
     if module.exists() {
         println!("cargo:rerun-if-changed={}", module.display());
-        return Ok(format!("Some(include_bytes!({module:?}))"));
+        // A path in the generated text would make the program depend on its folder: the length of a source file shifts
+        // the positions that rustc records with inline assembly, and link-time optimisation hashes them into names.
+        println!("cargo:rustc-env=CONSOLE_MODULE={}", module.display());
+        return Ok(r#"Some(include_bytes!(env!("CONSOLE_MODULE")))"#.into());
     }
     // Cargo reruns a script in every build while a watched path is missing, so the script watches the folder. An old
     // time keeps the new folder from counting as a change.
