@@ -14,7 +14,8 @@ build=$(cd "$CARGO_TARGET_DIR/dist" && pwd -P)
 if [[ " $* " = *' cybermesh '* ]]; then
     options+=(--features cybermesh/aws)
     sh scripts/wasm.sh
-    ln -sfn "$CARGO_TARGET_DIR/console" "$build/console"
+    rm -rf "$build/console" # A build without the module leaves an empty folder here.
+    ln -s "$CARGO_TARGET_DIR/console" "$build/console"
 fi
 # Without the linker script of the cache, the program names the library, and not its path.
 if [ -e "$rocksdb_dir/rocksdb.so" ]; then

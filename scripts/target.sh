@@ -33,7 +33,7 @@ take_over() { # take_over <owner file>
     rm -f "$1"
     # cargo removes the crates of this clone, and `rm` removes crates that only the other clone has.
     cargo clean --quiet --workspace && cargo clean --quiet --workspace --release &&
-        rm -rf "$CARGO_TARGET_DIR"/*/.fingerprint/cybermesh*
+        rm -rf "$CARGO_TARGET_DIR"/{*,dist/release}/.fingerprint/cybermesh*
 }
 
 # Where there is no flock (macOS), two clones must not build at the same time.
