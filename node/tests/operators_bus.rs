@@ -109,7 +109,8 @@ fn child_is_replaced_after_a_kill_and_after_the_renewal_of_its_certificate() {
     fs::write(&authority, "").unwrap();
     let node = Running::node(&workspace, &[NO_BROKER, "kafka.client=ssl.ca.location=kafka-ca.crt"]);
     kill_process(node.next_child(), Signal::KILL).unwrap();
-    assert!(node.logs("bridge_ended")["reason"].as_str().unwrap().contains("SIGKILL"));
+    let ended = node.logs("bridge_ended");
+    assert!(ended["reason"].as_str().unwrap().contains("SIGKILL"), "{ended}");
 
     let child = node.next_child();
     node.logs(r#""process":"bridge""#);

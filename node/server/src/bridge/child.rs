@@ -95,7 +95,11 @@ impl Supervisor {
             let reason = tokio::select! {
                 status = child.wait() => return Ok(status?.to_string()),
                 reason = self.await_fault() => reason,
-                Err(error) = self.serve(socket) => error.to_string(),
+                Err(error) = self.serve(socket) => {
+                    // A child that ends early breaks the socket first, and only its status says why.
+                    child.kill().await?;
+                    return Ok(format!("{error}; {}", child.wait().await?));
+                }
             };
             child.kill().await.map(|()| reason)
         };
