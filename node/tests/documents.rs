@@ -12,7 +12,7 @@ use reader::{Block, Reader, blocks};
 /// The page, the first words and the reason of each block that no test here can run.
 const NOT_RUN: &[(&str, &str, &str)] = &[
     ("README.md", "make demo", "the targets compile the program, and `make nightly` runs the demo"),
-    ("docs/start.md", "docker compose up", "the block needs a container engine, and compiles for 25 minutes"),
+    ("docs/start.md", "docker compose up", "the block needs a container engine, and compiles for 20 minutes"),
     ("docs/start.md", "export CYBERMESH_HOME", "the block needs the cluster of `docker compose up`"),
     (
         "docs/guides/agent.md",
