@@ -163,7 +163,11 @@ fn signer_begins_above_the_numbers_of_the_chain(cluster: &mut Cluster) {
     fs::write(cluster.path("gateway.toml"), config).unwrap();
     let line = "gateway --config gateway.toml --key producers/det-1.key --token-file det.token --node node-1";
     let stderr = cluster.spawn(line, Stdio::piped()).stderr.take().unwrap();
-    let first = BufReader::new(stderr).lines().next().unwrap().unwrap();
+    let first = BufReader::new(stderr)
+        .lines()
+        .map(Result::unwrap)
+        .find(|line| !line.contains("gateway_started"))
+        .unwrap();
     assert!(first.contains("gateway_signing") && first.contains(r#""next_seq":2"#), "{first}");
 }
 

@@ -11,7 +11,7 @@ use cybermesh_client::{DenyRules, UnsignedEvent};
 use cybermesh_ingest::kafka::{Connection, TopicSpec, ensure_topics, is_embedded};
 use cybermesh_proto::Kid;
 use cybermesh_service::metrics::start_alone;
-use cybermesh_service::process::{block_on, runtime, shutdown_signal};
+use cybermesh_service::process::{VERSION, block_on, runtime, shutdown_signal};
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
@@ -79,6 +79,8 @@ fn run_sources(
     for key in keys.among(settings.single_stream_keys()) {
         key.signer.check_registration(&settings.network, &settings.tenant)?;
     }
+    tracing::info!(event = "gateway_started", version = VERSION);
+
     let of_sockets = settings.sockets.iter().map(|source| &source.key);
     let following = keys.among(settings.sources.iter().map(|source| &source.key).chain(of_sockets));
     let first_reads = join_all(following.iter().map(|key| key.read_deny_rules()));

@@ -114,6 +114,7 @@ fn sources_obey_a_new_deny_rule_and_two_keys_corroborate_each_other() {
     let mut gateway = Gateway::start(&dev);
     gateway.logged(json!({ "event": "gateway_signing" }));
     assert!(sign_private_event(&dev).starts_with("HTTP/1.0 200"));
+    gateway.logged(json!({ "event": "gateway_started", "version": cybermesh_service::process::VERSION }));
     gateway.logged(json!({ "event": "gateway_resume", "topic": "alerts" }));
 
     fs::write(dev.path("private.yaml"), POLICY).unwrap();

@@ -16,7 +16,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("executor/policy", 1_228),
     ("ingest", 5_558),
     ("ingest/forward", 4_260),
-    ("ingest/gateway", 5_325),
+    ("ingest/gateway", 5_326),
     ("ingest/mapping", 946),
     ("mempool", 3_219),
     ("node", 14_693),
