@@ -1,7 +1,6 @@
 //! Tests of connecting, message delivery and reconnecting.
 
 use std::collections::BTreeSet;
-use std::net::TcpListener;
 
 use cybermesh_net::{KeyExchange, PeerRole};
 use cybermesh_proto::network::{Destination, Network as _, NetworkEvent, RawMessage};
@@ -120,17 +119,12 @@ async fn reconnected_peer_gets_a_new_number() {
     assert_eq!(reported, [before, after]);
 }
 
-fn free_ports<const N: usize>() -> [u16; N] {
-    let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    listeners.map(|listener| listener.local_addr().unwrap().port())
-}
-
 #[tokio::test]
 async fn simultaneous_dials_yield_one_link_without_loss() {
-    let ports = free_ports::<2>();
+    let first_port = cybermesh_support::reserve_ports();
     let plan = |name: u8, other: u8| Plan {
-        port: ports[usize::from(name)],
-        known: vec![(other, format!("127.0.0.1:{}", ports[usize::from(other)]))],
+        port: first_port + u16::from(name),
+        known: vec![(other, format!("127.0.0.1:{}", first_port + u16::from(other)))],
         ..Plan::new(name)
     };
     let (mut one, mut two) = tokio::join!(plan(0, 1).start(), plan(1, 0).start());

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 import yaml
+from support import until
 
 HERE, IMAGE = Path(__file__).resolve().parent, Path(sys.argv[1]).resolve()
 VALIDATORS = [f"mesh-{index}" for index in range(4)]
@@ -29,12 +30,15 @@ def sh(script: str) -> str:
 
 
 def wait(goal: str, script: str = "true", holds=lambda: True) -> None:
-    deadline = time.monotonic() + 180
-    while subprocess.run(script, shell=True, capture_output=True).returncode or not holds():
+    def is_reached() -> bool:
         ended = [name for name, process in running.items() if process.poll() is not None]
-        if ended or time.monotonic() > deadline:
-            sys.exit(f"{sh('tail -n 8 *.log')}\nnot reached: {goal}; ended: {ended}")
-        time.sleep(0.5)
+        assert not ended, f"{ended} ended before {goal}"
+        return subprocess.run(script, shell=True, capture_output=True).returncode == 0 and holds()
+
+    try:
+        until(goal, is_reached)
+    except AssertionError as error:
+        sys.exit(f"{sh('tail -n 8 *.log')}\n{error}")
     print(goal, flush=True)
 
 

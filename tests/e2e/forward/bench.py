@@ -7,10 +7,10 @@ from contextlib import ExitStack, nullcontext
 from statistics import median, quantiles
 
 from forwarder import Forwarder, Setup
-from support import TIMEOUT_S, assert_equal
+from support import SHORT, TIMEOUT_S, assert_equal
 from validators import EVENTS, Cluster
 
-RATE, LATENCY_S, ROUND_S, ROUNDS = 300, 20, 10, 4
+RATE, LATENCY_S, ROUND_S, ROUNDS = (300, 5, 5, 2) if SHORT else (300, 20, 10, 4)
 
 
 def bench(setup: Setup) -> str:

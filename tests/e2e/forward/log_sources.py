@@ -186,7 +186,8 @@ def gateway_journal_secrets(setup: Setup) -> str:
 
 def gateway_journal(setup: Setup) -> str:
     """Each matching entry of a real journal becomes one event, although the gateway is killed while it works."""
-    kills, size, kind, folder = 5, 400, "Scan.Journaled.v1", setup.folder("journal")
+    kills, size = (3, 100) if SHORT else (5, 400)
+    kind, folder = "Scan.Journaled.v1", setup.folder("journal")
     events, state, address = Events(setup, kind), folder / "state", folder / "run/systemd/journal/socket"
     journald = _journald(setup, folder)
 

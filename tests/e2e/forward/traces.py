@@ -56,7 +56,7 @@ types = ["Scan.*"]
 """
 DROPPED, EXPORTED = (f'cybermesh_spans_total{{result="{result}"}}' for result in ("dropped", "exported"))
 # Each of the two clusters gets a rate that leaves two cores some room.
-COST_RATE, COST_PAIRS, COST_ROUNDS, COST_ROUND_S = (200, 1, 2, 3) if SHORT else (1500, 2, 6, 12)
+COST_RATE, COST_PAIRS, COST_ROUNDS, COST_ROUND_S = (1500, 2, 2, 6) if SHORT else (1500, 2, 6, 12)
 
 
 def rotel(setup: Setup, stack: ExitStack, *options: str) -> tuple[Process, dict]:
@@ -335,7 +335,8 @@ def traces_cost(setup: Setup) -> str:
     assert_equal(rate >= 90, True, f"{rate:.0f} traces/s reach the limit")
     cost, error = 100 * (mean(ratios) - 1), 100 * stdev(ratios) / len(ratios) ** 0.5
     report = f"{rate:.0f} traces/s among {COST_RATE} events/s cost {cost:.1f} % ± {error:.1f} of the nodes' CPU time (at most 2)"
-    if cost > 2:
+    # The few rounds of a short run show an excess only beyond their noise.
+    if cost - (2 * error if SHORT else 0) > 2:
         raise AssertionError(report)
     return report
 

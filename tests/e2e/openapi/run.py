@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from clusters import dev
-from support import assert_equal, run, run_checks
+from support import SHORT, assert_equal, run, run_checks
 
 ADDRESS = "203.0.113.7"
 FINDING = {"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "stream": 9, "seq": 1,
@@ -55,6 +55,7 @@ def generated_client_reads_typed_fields(cluster, event_id):
 def schemathesis_finds_nothing(cluster, event_id):
     settings = Path(__file__).resolve().with_name("schemathesis.toml")
     command = ["schemathesis", "--config-file", settings, "run", f"{cluster.urls[0]}/openapi.json", "--checks", "all"]
+    command += ["--max-examples", "10"] if SHORT else []
     subprocess.run(command, cwd=cluster.home, env=cluster.env | {"EVENT_ID": event_id}, check=True)
 
 

@@ -65,6 +65,16 @@ impl Load {
 
     /// Starts a load of at most `rate` events per second.
     pub fn paced(cluster: &TestCluster, in_flight: usize, rate: u64) -> Result<Self, TestError> {
+        Self::paced_with(cluster, in_flight, rate, finding)
+    }
+
+    /// Works like [`Self::paced`]. `make` gets the number of each event in its session.
+    pub(crate) fn paced_with(
+        cluster: &TestCluster,
+        in_flight: usize,
+        rate: u64,
+        make: fn(u64) -> Event,
+    ) -> Result<Self, TestError> {
         let (count, (end, ended)) = (Arc::new(Counters::default()), watch::channel(false));
         let nodes = cluster.local.endpoints().nodes;
         let mut shares: Vec<Vec<_>> = nodes.iter().map(|_| Vec::new()).collect();
@@ -81,7 +91,7 @@ impl Load {
             nodes.rotate_left(first);
             let pace = Pace { in_flight, rate, started: Instant::now() };
             let session = Session::new(nodes, &cluster.local, producers, pace, Arc::clone(&count));
-            sessions.spawn(session.run(ended.clone()));
+            sessions.spawn(Session { make: Box::new(make), ..session }.run(ended.clone()));
         }
         Ok(Self { told: Vec::new(), count, sessions, end })
     }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use cybermesh_support::size;
 use cybermesh_support::{Wait, reserve_ports};
 use serde_json::Value;
 
@@ -31,7 +32,13 @@ impl Prometheus {
         fs::create_dir_all(&folder)?;
         let program = unpacked("prometheus")?.join("usr/bin/prometheus");
 
-        let rules = root.join("deploy/prometheus/rules.yml").canonicalize()?;
+        let mut text = fs::read_to_string(root.join("deploy/prometheus/rules.yml"))?;
+        for hold in ["for: 120s", "for: 60s", "for: 1m"] {
+            text = text.replace(hold, size("for: 30s", hold));
+        }
+        let rules = folder.join("rules.yml");
+        fs::write(&rules, text)?;
+
         let mut settings = format!(
             "global: {{scrape_interval: 5s, evaluation_interval: 5s}}\nrule_files: ['{}']\nscrape_configs:\n  - job_name: cybermesh\n    static_configs:\n",
             rules.display()

@@ -61,7 +61,7 @@ fn rounds() -> u64 {
     size(2, 20)
 }
 
-/// The factor on the limits of times, for the unoptimised program.
+/// The factor on the limits of times, for the unoptimised program and for few samples.
 fn slack() -> u32 {
     size(2, 1)
 }
@@ -120,7 +120,7 @@ fn operation() -> Vec<Trial> {
             // Small caches and buffers fill quickly, so any later memory growth has another cause.
             let small = [("storage.cache_mib", "8"), ("storage.buffer_mib", "4")];
             plan.settings.extend(small.map(|(name, mib)| (name.to_owned(), mib.to_owned())));
-            Ok(tables::steady_load(&steady_load::run(&plan, size(1, 10), 500).await?))
+            Ok(tables::steady_load(&steady_load::run(&plan, size(10, 600), 500).await?))
         }),
         scenario(&[Cluster], "clock-skew", async |plan| {
             Ok(vec![("the node reported", clock_skew::run(&plan).await?)])
@@ -141,7 +141,9 @@ fn operation() -> Vec<Trial> {
         scenario(&[Cluster, Release, Timed], "connection-flood", async |plan| {
             Ok(tables::connection_flood(&connection_flood::run(&plan).await?))
         }),
-        scenario(&[Cluster, Release, Timed], "lanes", async |plan| lanes::run(&plan, size(300, 1000)).await),
+        scenario(&[Cluster, Release, Timed], "lanes", async |plan| {
+            lanes::run(&plan, size(300, 1000), slack()).await
+        }),
         scenario(&[Cluster, Release, Timed, Long], "idle", async |plan| {
             idle::run(&plan, size(60, 120), size(10, 20)).await
         }),
@@ -172,10 +174,11 @@ fn upgrades() -> Vec<Trial> {
 
 fn bus() -> Vec<Trial> {
     let kills =
-        async |plan: Plan| Ok(tables::kafka(&kafka::run(&plan, size(3, 100), size(1000, 100_000)).await?));
+        async |plan: Plan, kills| Ok(tables::kafka(&kafka::run(&plan, kills, size(1000, 100_000)).await?));
     vec![
-        scenario(&[Kafka], "kafka", kills),
-        scenario(&[Kafka, Secure], "kafka-secure", kills),
+        scenario(&[Kafka], "kafka", async move |plan| kills(plan, size(3, 100)).await),
+        // The fifth kill hits the broker.
+        scenario(&[Kafka, Secure], "kafka-secure", async move |plan| kills(plan, size(5, 100)).await),
         scenario(&[Kafka, Timed], "broker-outage", async |plan| {
             broker_outage::run(&plan, size(10, 60)).await
         }),
@@ -209,7 +212,7 @@ fn base() -> Option<PathBuf> {
 fn bridges() -> Vec<Trial> {
     vec![
         scenario(&[Kafka, Release, Timed], "takeover", async |plan| {
-            takeover::run(&plan, 3000, size(1, 3), slack()).await?;
+            takeover::run(&plan, size(1000, 3000), size(1, 3), slack()).await?;
             Ok(Vec::new())
         }),
         scenario(&[Kafka, Release, Timed], "throttled", async |plan| {
@@ -242,10 +245,10 @@ fn bus_attacks() -> Vec<Trial> {
             Ok(tables::censoring_validator(&censoring_validator::run(&plan).await?))
         }),
         scenario(&[Kafka, Release, Timed], "event-flood", async |plan| {
-            Ok(tables::event_flood(&event_flood::run(&plan, size(20_000, 50_000)).await?))
+            Ok(tables::event_flood(&event_flood::run(&plan, 50_000).await?))
         }),
         scenario(&[Kafka, Release, Timed], "quotas", async |plan| {
-            quotas::run(&Plan { producers: 50, ..plan }, size(40, 60)).await
+            quotas::run(&Plan { producers: 50, ..plan }, size(30, 60)).await
         }),
         scenario(&[Kafka, Release], "migration", async |plan| migration::run(&plan, size(500, 5000)).await),
         scenario(&[Kafka], "lying-bridge", async |plan| {

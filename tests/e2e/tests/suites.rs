@@ -25,7 +25,8 @@ fn simulator() -> Vec<Trial> {
     let mut trials = vec![
         sim("plans", &format!("{sweep} --seeds {}", size(5, 250))),
         sim("twins", "twins --depth 1"),
-        sim("faults", "faults --seeds 16"),
+        // The simulator's own tests find each fault with its plan. This test also counts the finds of generic plans.
+        sim("faults", size("faults --seeds 16 --fault VoteBeforePersist", "faults --seeds 16")),
         suite(&[Sim], "model", format!(r#""$TOOLS/cybermesh-model" {}"#, size("", "--deep"))),
     ];
     let plans = "calm lossy partition crash-random reconfigure byz-equivocating-proposer generic";

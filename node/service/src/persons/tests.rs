@@ -1,4 +1,4 @@
-//! Tests of the local store. `make test ONLY=forward::` tests Redis.
+//! Tests of the local store. `make test ONLY=forward::logs` tests Redis.
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};

@@ -16,6 +16,7 @@ use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};
 use cybermesh_server::home::NodePlan;
+use cybermesh_support::size;
 
 use crate::cluster::{self, CAPTURE_FILE, TENANT};
 use crate::error::ensure;
@@ -25,8 +26,6 @@ use crate::{Plan, TestCluster, TestError};
 
 /// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 50;
-/// The number of heights during which an old key and its successor are both valid.
-const OVERLAP: u64 = 300;
 /// The timeout for one event's outcome.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -59,13 +58,15 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     expect_applied(send_event(cluster, &mut first).await?, "registered")?;
 
     let mut next = new_producer(cluster, "next").await?;
-    let overlap = OVERLAP.to_string();
+    // The old key and its successor are both valid during these heights.
+    let heights = size(100, 300);
+    let overlap = heights.to_string();
     govern(cluster, &["gov", "propose", "renew-key", &first_file, &next_file, "--overlap-blocks", &overlap])
         .await?;
     let renewed = cluster.height().await;
     expect_applied(send_event(cluster, &mut first).await?, "renewed, within its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
-    cluster.until("the overlap ends", async |cluster| cluster.height().await > renewed + OVERLAP).await?;
+    cluster.until("the overlap ends", async |cluster| cluster.height().await > renewed + heights).await?;
     expect_refused(send_event(cluster, &mut first).await?, "renewed, after its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
 
@@ -73,7 +74,7 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     expect_refused(send_event(cluster, &mut next).await?, "revoked")?;
     Ok(vec![
         "a key registered by 2 of 3 administrators is accepted".into(),
-        format!("a renewed key stays valid for {OVERLAP} heights, then expires"),
+        format!("a renewed key stays valid for {heights} heights, then expires"),
         "a revoked key is refused".into(),
     ])
 }

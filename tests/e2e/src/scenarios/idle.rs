@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh::produce::Producer;
 use cybermesh_proto::consensus::ItemKind;
+use cybermesh_support::size;
 
 use crate::cluster::TIMEOUT;
 use crate::control::ControlObserver;
@@ -38,7 +39,7 @@ pub async fn run(plan: &Plan, seconds: u64, events: u64) -> Result<Vec<(&'static
             None => Route::Api(cluster.producers()?),
         };
         let window = Duration::from_secs(seconds);
-        let busy_gb = gb_a_day(cluster, &mut route, SHORT_REST, window).await?;
+        let busy_gb = gb_a_day(cluster, &mut route, SHORT_REST, window / size(3, 1)).await?;
         let busy = median_latency(cluster, &mut route, SHORT_REST, events).await?;
         cluster.kill_all()?;
         edit_settings(cluster, "idle_block_ms = 1000\n", "")?;

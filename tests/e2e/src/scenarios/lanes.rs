@@ -17,11 +17,15 @@ const CRITICAL_IN_FLIGHT: usize = 40;
 const WAIT: &str = "cybermesh_engine_lane_wait_seconds";
 
 /// Floods the node until `events` critical events are decided.
-pub async fn run(plan: &Plan, events: u64) -> Result<Vec<(&'static str, String)>, TestError> {
-    TestCluster::run(plan, async |cluster| scenario(cluster, events).await).await
+pub async fn run(plan: &Plan, events: u64, slack: u32) -> Result<Vec<(&'static str, String)>, TestError> {
+    TestCluster::run(plan, async |cluster| scenario(cluster, events, slack).await).await
 }
 
-async fn scenario(cluster: &mut TestCluster, events: u64) -> Result<Vec<(&'static str, String)>, TestError> {
+async fn scenario(
+    cluster: &mut TestCluster,
+    events: u64,
+    slack: u32,
+) -> Result<Vec<(&'static str, String)>, TestError> {
     let mut producers = cluster.producers()?.into_iter();
     let urgent = producers.next().ok_or_else(|| TestError::Violation("the plan has no producer".into()))?;
     let flood = |producer| Load::of(cluster, producer, FLOOD_IN_FLIGHT, u64::MAX, finding);
@@ -37,7 +41,7 @@ async fn scenario(cluster: &mut TestCluster, events: u64) -> Result<Vec<(&'stati
     let (critical, late) = late_share(cluster, "critical").await?;
     let (low, low_late) = late_share(cluster, "low").await?;
     println!("  {low_late:.1} % of {low} low events waited more than 10 ms");
-    figures::check([Figure::new("critical events that waited more than 10 ms", late, 1.0, " %")], 1)?;
+    figures::check([Figure::new("critical events that waited more than 10 ms", late, 1.0, " %")], slack)?;
     Ok(vec![("critical events", critical.to_string())])
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_ingest::kafka::{Connection, TopicPartition, scan};
+use cybermesh_support::size;
 use rdkafka::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rustix::process::Signal;
@@ -24,8 +25,6 @@ const TOPICS: [&str; 2] = ["control.commits.v1", "control.events.v1"];
 const RECORDS: u64 = 300;
 /// The number of forged records in one attack.
 const FORGERIES: u64 = 50;
-/// The longest transaction timeout that the broker allows.
-const OPEN_MS: &str = "60000";
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
@@ -129,7 +128,7 @@ fn leave_open(connection: &Connection) -> Result<BaseProducer, TestError> {
         let mut config = ClientConfig::new();
         config.extend(connection.properties.clone());
         config.set("bootstrap.servers", &connection.bootstrap);
-        config.set("transactional.id", "attacker").set("transaction.timeout.ms", OPEN_MS);
+        config.set("transactional.id", "attacker").set("transaction.timeout.ms", size("20000", "60000"));
         let producer: BaseProducer = config.create()?;
         producer.init_transactions(TIMEOUT)?;
         producer.begin_transaction()?;

@@ -3,6 +3,8 @@
 //! **Checks**: a node logs which ACL to grant. Once the ACL is restored, the nodes continue without losing a
 //! record.
 
+use cybermesh_support::size;
+
 use crate::operator::metric;
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, bridges, broker};
@@ -52,7 +54,8 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
         let reads = cluster.count_log_lines(index, "\"inbound_started\"");
         cluster.kill(index)?;
         cluster.start_node(index)?;
-        producers.write(RECORDS)?;
+        // Only many records surely contain an invalid one, which needs a dead letter.
+        producers.write(if line.ends_with(".dlq") { RECORDS } else { size(50, RECORDS) })?;
         cluster
             .until(&format!("a node logs: {line}"), async |cluster| logged(cluster).len() > before)
             .await?;
@@ -63,7 +66,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
                 cluster.count_log_lines(index, "\"inbound_started\"") > reads && matches!(problems, Ok(0))
             })
             .await?;
-        producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+        producers.write_and_wait(cluster, &mut control, size(50, RECORDS)).await?;
         lines.extend(logged(cluster).pop());
     }
     producers.check_outcomes(cluster, &mut control).await?;

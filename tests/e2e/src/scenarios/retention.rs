@@ -11,12 +11,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::retention::HEIGHTS_MIN;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_support::size;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::interval;
 
 use crate::error::ensure;
-use crate::load::Load;
+use crate::load::{Load, finding};
 use crate::operator::{certified, get, metric, metric_as};
 use crate::{Plan, TestCluster, TestError, saved};
 
@@ -79,8 +82,15 @@ pub async fn saved_records(plan: &Plan) -> Result<String, TestError> {
     .await
 }
 
+/// A payload that cannot be compressed fills the smallest size limit in minutes. A bundle still holds 64 of these events.
+fn bulky_finding(number: u64) -> Event {
+    let payload = Rng::new(number).bytes(2700).into();
+    Event { payload, content_type: "application/octet-stream".into(), ..finding(number) }
+}
+
 async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report, TestError> {
-    let mut load = Load::paced(cluster, IN_FLIGHT, options.rate)?;
+    let make = if size(options.max_gib.is_some(), false) { bulky_finding } else { finding };
+    let mut load = Load::paced_with(cluster, IN_FLIGHT, options.rate, make)?;
     load.await_events(cluster, 1).await?;
     let first = newest_event(cluster).await?;
     expect_status(cluster, &first, 200).await?;

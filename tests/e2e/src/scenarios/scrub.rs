@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use cybermesh_executor::rows::Space;
 use cybermesh_server::home::Home;
 use cybermesh_state::{Store, fixtures};
+use cybermesh_support::size;
 
 use crate::error::ensure;
 use crate::load::Load;
@@ -68,8 +69,9 @@ async fn scenario(cluster: &mut TestCluster, rate: u64) -> Result<Vec<String>, T
     let unread: Vec<_> = all.into_iter().flatten().filter(|one| !READ_AT_START.contains(one)).collect();
     // The second round leaves the payload store sound, so the scrub replaces only the state store.
     let by_scrub = [unread.as_slice(), &[(Store::State, "index")]];
+    let at_start = size(&[(Store::State, "rows"), (Store::Payload, "bodies")][..], &READ_AT_START);
     let mut done = Vec::new();
-    for families in by_scrub.into_iter().chain(READ_AT_START.chunks(1)) {
+    for families in by_scrub.into_iter().chain(at_start.chunks(1)) {
         load.await_events(cluster, STEP).await?;
         round(cluster, families).await?;
         let names: Vec<_> = families.iter().map(|(store, name)| format!("{}/{name}", store.name())).collect();

@@ -43,15 +43,15 @@ pub struct Usage {
     pub growth: f64,
 }
 
-/// Runs for `minutes` at `rate` events per second.
-pub async fn run(plan: &Plan, minutes: u64, rate: u64) -> Result<Report, TestError> {
-    TestCluster::run(plan, async |cluster| measure(cluster, minutes, rate).await).await
+/// Runs for `seconds` at `rate` events per second.
+pub async fn run(plan: &Plan, seconds: u64, rate: u64) -> Result<Report, TestError> {
+    TestCluster::run(plan, async |cluster| measure(cluster, seconds, rate).await).await
 }
 
-async fn measure(cluster: &mut TestCluster, minutes: u64, rate: u64) -> Result<Report, TestError> {
-    let idle = watch(cluster, IDLE).await?;
+async fn measure(cluster: &mut TestCluster, seconds: u64, rate: u64) -> Result<Report, TestError> {
+    let idle = watch(cluster, IDLE.min(Duration::from_secs(seconds))).await?;
     let mut load = Load::paced(cluster, IN_FLIGHT, rate)?;
-    let busy = watch(cluster, Duration::from_secs(60 * minutes)).await?;
+    let busy = watch(cluster, Duration::from_secs(seconds)).await?;
     let applied = cluster.check_invariants(&load.finish().await?).await?.applied;
     Ok(Report { idle, busy, applied })
 }

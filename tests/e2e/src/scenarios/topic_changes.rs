@@ -7,6 +7,7 @@
 use cybermesh_ingest::kafka::{Connection, Reader, TopicPartition};
 use cybermesh_server::home::AUDIT;
 use cybermesh_support::Wait;
+use cybermesh_support::size;
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
@@ -18,8 +19,6 @@ use crate::error::ensure;
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, bridges, broker};
 
-/// The number of records after each change.
-const RECORDS: u64 = 300;
 /// The number of blocks after which every node has stored the positions of its bridge.
 const BLOCKS: u64 = 3;
 /// The increased partition count.
@@ -43,12 +42,13 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let topic = Topic::new(&connection)?;
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
-    producers.write(RECORDS)?;
+    let records = size(100, 300);
+    producers.write(records)?;
     producers.check_outcomes(cluster, &mut control).await?;
 
     topic.add_partitions().await?;
     producers.reconnect(&connection)?;
-    producers.write(RECORDS)?;
+    producers.write(records)?;
     producers.check_outcomes(cluster, &mut control).await?;
     bridges::await_bus(cluster, producers.records).await?;
     let goal = cluster.height().await + BLOCKS;
@@ -70,25 +70,25 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
             (0..cluster.n()).all(|index| count_logged_gaps(cluster, index) >= gaps)
         })
         .await?;
-    producers.write(RECORDS)?;
+    producers.write(records)?;
     producers.check_outcomes(cluster, &mut control).await?;
 
     topic.recreate().await?;
     producers.reconnect(&connection)?;
     // The new log is longer than the old one, so offsets alone do not reveal the replacement.
-    producers.write(5 * RECORDS)?;
+    producers.write(5 * records)?;
     producers.check_outcomes(cluster, &mut control).await?;
 
     producers.foreign_records = true;
-    recreate_unnoticed(cluster, &connection, &mut producers, 10 * RECORDS).await?;
+    recreate_unnoticed(cluster, &connection, &mut producers, 10 * records).await?;
     producers.check_outcomes(cluster, &mut control).await?;
 
     // A restart raises the leader epochs above those of the next log, so that the bridges' clients stall.
     broker::set_state("down")?;
     broker::set_state("up")?;
-    producers.write(RECORDS)?;
+    producers.write(records)?;
     producers.check_outcomes(cluster, &mut control).await?;
-    recreate_unnoticed(cluster, &connection, &mut producers, RECORDS).await?;
+    recreate_unnoticed(cluster, &connection, &mut producers, records).await?;
     producers.check_outcomes(cluster, &mut control).await?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(Report { events: control.events.len(), gaps })
