@@ -2,6 +2,7 @@
 #
 # CYBERMESH_CACHE   tools, downloads and logs, outside the clone so that clones share them
 # CYBERMESH_BUILD   the copy of the sources in which the targets build, and its products
+# CHROMIUM          the browser of the tests
 # CI                when set, a Cargo.lock that would have to change and a test that cannot run are errors
 
 CYBERMESH_CACHE=$(realpath -m "${CYBERMESH_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/cybermesh}")
@@ -10,7 +11,9 @@ LOCKED=${CI:+--locked}
 PY=$CYBERMESH_CACHE/venv-python/bin/python
 KEYCLOAK_VERSION=26.7.3
 KEYCLOAK=$CYBERMESH_CACHE/keycloak-quarkus-dist-$KEYCLOAK_VERSION.zip
-export CYBERMESH_CACHE CYBERMESH_BUILD LOCKED PY KEYCLOAK
+# Chromium without its windows runs the tests twice as fast.
+CHROMIUM=${CHROMIUM:-chromium-headless-shell}
+export CYBERMESH_CACHE CYBERMESH_BUILD LOCKED PY KEYCLOAK CHROMIUM
 
 # A shell that was opened before rustup was installed lacks rustup's folder in its PATH.
 cargo_bin=${CARGO_HOME:-$HOME/.cargo}/bin

@@ -17,7 +17,7 @@ packages_of() {
         guides) lacking curl jq ping:iputils-ping ;;
         journal) lacking journalctl:systemd ;;
         browser)
-            lacking "${CHROMIUM:-chromium}:chromium" node:nodejs npm
+            lacking "$CHROMIUM:chromium-headless-shell" node:nodejs npm
             [ -n "$(fc-list 2>/dev/null)" ] || echo fontconfig fonts-dejavu-core ;;
         forward)
             lacking redis-server

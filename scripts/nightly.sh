@@ -9,8 +9,7 @@
 begin "$1" cargo-nextest install
 # A prebuilt program would say nothing about this commit.
 unset BINARIES DIST PROGRAM_UNDER_TEST BLESS
-# At full size, a scenario fills a core.
-export FULL=1 NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) < 32 ? $(nproc) : 32))}
+export FULL=1
 
 commit=$(git -C "$CLONE" rev-parse --short=12 HEAD) || give_up 'git cannot name the commit'
 if [ -n "$(git -C "$CLONE" status --porcelain)" ]; then

@@ -12,6 +12,10 @@ cd -P "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 . scripts/copy.sh
 . deploy/release/stage.sh
 
+target='' rows=() failed=0 passed=0 skipped=''
+# nextest handles Ctrl-C itself, after which Bash would go on with the next step.
+trap 'give_up interrupted' INT
+
 announce() {
     [ -e "$CYBERMESH_BUILD/target/$1" ] ||
         echo "The first run installs what is missing and compiles some 400 crates: about $2 minutes on 2 cores. Later runs reuse them."
@@ -21,9 +25,7 @@ give_up() { echo "result: fail $target: $1"; exit 1; }
 
 begin() {
     local unmet
-    target=$1 rows=() failed=0 passed=0 skipped=''
-    # nextest handles Ctrl-C itself, after which Bash would go on with the next step.
-    trap 'give_up interrupted' INT
+    target=$1
     unmet=$(sh scripts/setup.sh "${@:2}") || give_up 'the setup did not finish'
     [ -z "$unmet" ] || give_up "$unmet"
     . scripts/env.sh # The setup may have installed Rust.
@@ -41,6 +43,8 @@ begin() {
     mkdir -p "$CYBERMESH_CACHE/log"
     find "$CYBERMESH_CACHE/log" -mindepth 1 -maxdepth 1 -mtime +7 -exec rm -rf {} +
     LOGS=$(mktemp -d "$CYBERMESH_CACHE/log/$target.XXXXXX") && export LOGS || exit 1
+    # Without a cache, each of the many short Python processes would compile its libraries again.
+    export PYTHONPYCACHEPREFIX=$LOGS/.python PYTHONDONTWRITEBYTECODE=
 }
 
 row() { rows+=("$(printf '%-8s %7s  %s' "$1" "$2" "$3")"); }

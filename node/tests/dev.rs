@@ -316,7 +316,9 @@ fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
         command.args(["gateway", "--config", "gateway.toml", "--key", key]).current_dir(dev.path(""));
         let mut gateway = command.env_clear().stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(gateway.stderr.take().unwrap()).lines().map(Result::unwrap);
-        let first = log.find(|line| line.contains("gateway_") && !line.contains("gateway_started")).unwrap_or_default();
+        let first = log
+            .find(|line| line.contains("gateway_") && !line.contains("gateway_started"))
+            .unwrap_or_default();
         gateway.kill().unwrap();
         gateway.wait().unwrap();
         assert!(first.contains("gateway_stopped") && first.contains(why), "{first}");

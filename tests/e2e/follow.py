@@ -1,13 +1,12 @@
 """Prints a line `id hash` for each event in a node's HTTP stream.
 
-`follow.py kit NODE…` uses the Python client. `follow.py browser NODE` uses an EventSource in Chromium, which must be on the PATH.
+`follow.py kit NODE…` uses the Python client. `follow.py browser NODE` uses an EventSource in the browser that CHROMIUM names.
 """
 
 import base64
 import hashlib
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -29,9 +28,7 @@ class Browser:
     """A headless Chromium, controlled through a pipe."""
 
     def __init__(self, folder: str):
-        program = shutil.which("chromium") or shutil.which("google-chrome")
-        if program is None:
-            sys.exit("no chromium on the PATH")
+        program = os.environ["CHROMIUM"]
         quiet = ["--disable-gpu", "--no-first-run", "--disable-background-networking", "--disable-component-update"]
         # Chromium does not start as root otherwise.
         quiet += ["--no-sandbox"] if os.geteuid() == 0 else []

@@ -15,7 +15,7 @@ const tabs = [];
 let browser;
 
 function findChromium() {
-  const name = process.env.CHROMIUM || 'chromium';
+  const name = process.env.CHROMIUM;
   const found = process.env.PATH.split(delimiter).map((folder) => resolve(folder, name)).find(existsSync);
   assert.ok(found, `${name} is not on the PATH: run \`sh scripts/setup.sh browser\`, or set CHROMIUM`);
   return found;
