@@ -3,6 +3,8 @@
 # step. A demo that fails ends with `result: fail` and a non-zero exit code.
 . "$(dirname "$0")/steps.sh"
 announce trial/cybermesh 8
+unmet=$(sh scripts/setup.sh network) || target=demo give_up 'the setup did not finish'
+[ -z "$unmet" ] || echo "The demo may write a list in place of dropping a packet: ${unmet#*: }"
 begin demo
 build_program dev || finish
 leave_copy

@@ -5,6 +5,8 @@
 # CHROMIUM          the browser of the tests
 # CI                when set, a Cargo.lock that would have to change and a test that cannot run are errors
 
+[ "$(uname)" = Linux ] || { echo 'CyberMesh builds and runs only on Linux. Elsewhere, run: docker compose up' >&2; exit 1; }
+
 CYBERMESH_CACHE=$(realpath -m "${CYBERMESH_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/cybermesh}")
 CYBERMESH_BUILD=$(realpath -m "${CYBERMESH_BUILD:-$CYBERMESH_CACHE/build}")
 LOCKED=${CI:+--locked}

@@ -54,7 +54,9 @@ provide() {
             fi ;;
         kafka) logged scripts/kafka.sh fetch || echo "$no_download" ;;
         keycloak) [ -f "$KEYCLOAK" ] || logged fetch_keycloak || echo "$no_download" ;;
-        prometheus | enforcers | detectors) logged scripts/unpack.sh "$1" || echo "its programs come from Debian's packages, and $no_download" ;;
+        prometheus | enforcers | detectors)
+            have apt-get || no_download='this system has no apt-get'
+            logged scripts/unpack.sh "$1" || echo "its programs come from Debian's packages, and $no_download" ;;
         browser) get_npm_packages ;;
         namespaces) logged unshare -Urmpf --mount-proc true || echo "$no_namespaces" ;;
         network)
@@ -62,6 +64,8 @@ provide() {
                 ip address add fd00::1/64 dev lan; nft add table bridge faults; nft add table inet test' ||
                 echo "use a kernel with bridges, IPv6 and nftables, and $no_namespaces" ;;
         root) logged unshare --pid --fork --mount-proc --net true || echo 'run as root, with the right to make namespaces' ;;
+        install | age | softhsm | java | delay | guides | journal | release | packages) ;;
+        *) die "$1 is not a need" 'look at the names in scripts/needs.sh' ;;
     esac
 }
 

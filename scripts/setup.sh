@@ -6,7 +6,6 @@
 # The script probes for each tool and not for a package name, so a compiler or Python from another source counts. If
 # nothing is missing, the script needs no network and no root.
 set -eu
-[ "$(uname)" = Linux ] || { echo 'setup: CyberMesh builds and runs only on Linux. Elsewhere, run: docker compose up' >&2; exit 1; }
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/rocksdb.sh
@@ -62,7 +61,7 @@ install_packages() { # install_packages <packages>
     [ -n "$1" ] && have apt-get || return 0
     sudo=
     if [ "$(id -u)" != 0 ]; then
-        have sudo && { sudo -n true 2>/dev/null || [ -t 0 ]; } && sudo true || return 0
+        have sudo && { sudo -n true 2>/dev/null || [ -t 0 ]; } && sudo -p "setup: the password of %p, to install $1: " true || return 0
         sudo=sudo
     fi
     say "installing $1 (log: $log)"
@@ -81,6 +80,7 @@ rust_version() { rustc --version 2>/dev/null | sed -n 's/^rustc \([0-9][0-9]*\.[
 rust_lack() { # Prints the defect of the active toolchain, if any.
     v=$(rust_version)
     [ -n "$v" ] || { echo "no rustc"; return; }
+    have cargo || { echo "no cargo"; return; }
     oldest=$(printf '%s\n%s\n' "$rust_min" "$v" | sort -V | head -n 1)
     [ "$oldest" = "$rust_min" ] || echo "rustc $v is older than $rust_min"
 }
@@ -126,10 +126,12 @@ get_rocksdb() {
 mkdir -p "$CYBERMESH_CACHE"
 exec 9>"$CYBERMESH_CACHE/setup.lock"
 flock --nonblock 9 || { say 'waiting for the setup of another run to end'; flock 9; }
-: >"$log"
+# One target calls this script several times, so the log begins again only above 1 MiB.
+touch "$log" && find "$log" -size +1024k -delete
 
-# The first request for packages also serves the demo's firewall and `make install`.
-wanted=$({ build_packages; for need in network install "$@"; do packages_of "$need"; done; } | sort -u | xargs)
+# A request for packages also serves the demo's firewall and `make install`, so that the user is asked only once.
+wanted=$(build_packages; for need in "$@"; do packages_of "$need"; done)
+[ -z "$wanted" ] || wanted=$({ echo "$wanted"; packages_of network; packages_of install; } | sort -u | xargs)
 install_packages "$wanted"
 case $(build_packages | xargs) in
     '') ;;
@@ -143,6 +145,10 @@ get_rocksdb
 
 for need in "$@"; do
     packages=$(packages_of "$need" | xargs)
-    if [ -n "$packages" ]; then remedy=$(advice "$packages"); else remedy=$(provide "$need"); fi
+    case $packages in
+        '') remedy=$(provide "$need") ;;
+        *chromium*) remedy="$CHROMIUM is missing; name your Chromium in CHROMIUM, or $(advice "$packages")" ;;
+        *) remedy="a package is missing; $(advice "$packages")" ;;
+    esac
     [ -z "$remedy" ] || echo "$need: $remedy"
 done

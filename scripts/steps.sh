@@ -23,9 +23,16 @@ announce() {
 
 give_up() { echo "result: fail $target: $1"; exit 1; }
 
+patterns() { tr -s ' ' '\n' <<<"${ONLY:-.}" | grep .; }
+
 begin() {
     local unmet
     target=$1
+    # These mistakes would otherwise show only after the build.
+    [[ ${SEED-0} =~ ^(0|[1-9][0-9]{0,14})$ ]] || give_up "SEED is $SEED, but must be a whole number of at most 15 digits"
+    grep -qE -e "$(patterns)" <<<''
+    [ $? -lt 2 ] || give_up "ONLY is $ONLY, but must be regular expressions"
+
     unmet=$(sh scripts/setup.sh "${@:2}") || give_up 'the setup did not finish'
     [ -z "$unmet" ] || give_up "$unmet"
     . scripts/env.sh # The setup may have installed Rust.
@@ -65,7 +72,7 @@ step() {
 
 not_run() {
     printf '\nnot run: %s (%s)\n' "$1" "$2"
-    skipped+="; NOT RUN: $1"; row 'not run' - "$1 ($2)"
+    skipped+="; NOT RUN${CI:+, which fails in CI}: $1"; row 'not run' - "$1 ($2)"
     [ -z "${CI:-}" ] || failed=$((failed + 1))
 }
 

@@ -47,7 +47,7 @@ choose() {
     step compile cargo build "${selection[@]}" $with_programs $LOCKED || finish
     chosen=$(cargo nextest list --cargo-quiet "${selection[@]}" --color never --message-format oneline "$@") ||
         give_up 'nextest cannot list the tests'
-    keep "$(tr -s ' ' '\n' <<<"${ONLY:-.}" | grep .)" || give_up "no test matches ONLY=${ONLY:-}; \`make test ONLY=. LIST=1\` lists all"
+    keep "$(patterns)" || give_up "no test matches ONLY=${ONLY:-}; \`make test ONLY=. LIST=1\` lists all"
 }
 
 # Installs and builds what the chosen tests need, and drops those that this machine cannot run.

@@ -7,6 +7,7 @@
 . scripts/check.sh
 . scripts/suites.sh
 profile=${PROFILE:-test}
+[[ $profile =~ ^(quick|test|gate|nightly)$ ]] || target=test give_up "PROFILE is $profile, but must be quick, test, gate or nightly"
 [ "$profile" != gate ] || unset ONLY LIST FULL PROGRAM_UNDER_TEST BLESS
 announce debug/cybermesh-sim 30
 begin "$profile" cargo-nextest
@@ -14,7 +15,7 @@ begin "$profile" cargo-nextest
 step verifier sh scripts/wasm.sh || finish
 [ "$profile" != gate ] || check_all
 choose --profile "$profile" ${ONLY:+--ignore-default-filter}
-[ -z "${LIST:-}" ] || { echo "$chosen"; exit; }
+[ "${LIST:-}" != 1 ] || { echo "$chosen"; exit; }
 provide_needs
 has . || give_up 'this machine can run none of the chosen tests'
 

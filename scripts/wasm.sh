@@ -12,7 +12,7 @@ build=$(cd "$CARGO_TARGET_DIR/wasm" && pwd -P)
 module=$CARGO_TARGET_DIR/console/verifier.wasm
 
 if [ ! -d "$(rustc --print target-libdir --target $target)" ]; then
-    echo "warning: Rust lacks the target $target, so the console will verify no proofs; run: rustup target add $target"
+    echo "warning: Rust lacks the target $target, so the console will verify no proofs; add it with rustup, or from your distribution"
     rm -f "$module"
     exit 0
 fi

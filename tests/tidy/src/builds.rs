@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read};
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::UNIX_EPOCH;
@@ -70,7 +69,7 @@ fn start(clone: &TempDir, build: &TempDir, command: &str) -> Child {
     bash.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-fn printed(run: Child) -> String {
+pub(crate) fn printed(run: Child) -> String {
     let output = run.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -117,23 +116,4 @@ fn error_names_the_file_of_the_clone() {
         !output.status.success() && error.contains(&format!("{}/missing", clone.path().display())),
         "{error}"
     );
-}
-
-#[test]
-fn ctrl_c_ends_the_run_also_if_the_step_handles_it() {
-    let logs = TempDir::new().unwrap();
-    let steps = r#". scripts/steps.sh; step first sh -c 'trap "" INT; kill -INT 0'; step second true"#;
-    let mut bash = Command::new("env");
-    bash.args(["--default-signal=INT", "bash", "-c", steps]).current_dir(root()).process_group(0);
-    let output = bash.env("LOGS", logs.path()).env("CLONE", root()).output().unwrap();
-
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert!(text.ends_with("interrupted\n") && !text.contains("second"), "{text}");
-}
-
-#[test]
-fn dollar_in_a_pattern_reaches_the_scripts() {
-    let mut make = Command::new("make");
-    make.args(["--silent", "--eval", "show: ; printenv ONLY", "show", "ONLY=a$ b$"]).current_dir(root());
-    assert_eq!(printed(make.stdout(Stdio::piped()).spawn().unwrap()), "a$ b$\n");
 }

@@ -21,4 +21,5 @@ mod manifest;
 mod programs;
 mod rules;
 mod shipped;
+mod targets;
 mod tree;
