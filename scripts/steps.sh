@@ -46,6 +46,8 @@ begin() {
     export CFLAGS='-O0 -g0' HOST_CFLAGS='-O1 -g0'
     # The kernel then seeds the random numbers. Measuring the processor's jitter would delay each short command.
     export AWS_LC_SYS_NO_JITTER_ENTROPY=1
+    # The tests with real nodes wait half of their time, so each core runs two. The blocks of ports suffice for 32.
+    export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) < 16 ? 2 * $(nproc) : 32))}
     # Each run has its own log folder, because clones share the cache. Logs are kept for a week.
     mkdir -p "$CYBERMESH_CACHE/log"
     find "$CYBERMESH_CACHE/log" -mindepth 1 -maxdepth 1 -mtime +7 -exec rm -rf {} +
@@ -78,6 +80,7 @@ not_run() {
 
 finish() {
     local words=${1:-"$passed steps passed, $failed failed"}$skipped
+    rm -rf "$LOGS/.python"
     printf '\n'
     printf '%s\n' "${rows[@]}"
     [ "$failed" = 0 ] || give_up "$words, $SECONDS s (logs: $LOGS)"

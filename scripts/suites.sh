@@ -86,9 +86,7 @@ run_nextest() ( # run_nextest <profile> [<options…>]
         SHARED_KAFKA=$(cat "$broker/bootstrap") && export SHARED_KAFKA
     fi
     mapfile -t filters < <(sed -E 's/^([^ ]+) (.*)/--filterset=test(=\2) \& binary_id(=\1)/' <<<"$chosen")
-    # The tests with real nodes wait half of their time, so each core runs two. The blocks of ports suffice for 32.
-    threads=${NEXTEST_TEST_THREADS:-$(($(nproc) < 16 ? 2 * $(nproc) : 32))}
-    cargo nextest run --cargo-quiet "${selection[@]}" --color never --test-threads "$threads" --ignore-default-filter \
+    cargo nextest run --cargo-quiet "${selection[@]}" --color never --ignore-default-filter \
         --profile "$@" "${filters[@]}"
 )
 
