@@ -28,6 +28,7 @@ declare -A NEEDS=(
     [keycloak]="${TAG}keycloak"
     [openapi]="${TAG}openapi"
     [root]="${TAG}root::"
+    [install]="${TAG}release::"
     [release]="$TAG(packages|install|chart)"
     [packages]="${TAG}packages"
     [helm]="${TAG}chart"
@@ -53,8 +54,8 @@ choose() {
 # Installs and builds what the chosen tests need, and drops those that this machine cannot run.
 provide_needs() {
     local need remedy needs=() unmet at=$SECONDS
-    # At full size, each suite of the forwarder gets the release program, and so its AWS sink.
-    [ "${FULL:-}" != 1 ] || NEEDS[aws]=${NEEDS[forward]}
+    # At full size, each scenario gets the release program, and so the forwarder its AWS sink.
+    [ "${FULL:-}" != 1 ] || NEEDS[install]=$E2E NEEDS[aws]=${NEEDS[forward]}
     for need in "${!NEEDS[@]}"; do
         ! has "${NEEDS[$need]}" || needs+=("$need")
     done
