@@ -28,7 +28,8 @@ const SHARED_FIELDS: [&str; 5] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=cybermesh");
+    println!("cargo:rerun-if-changed=cybermesh/event");
+    println!("cargo:rerun-if-changed=cybermesh/control");
     println!("cargo:rerun-if-changed=codes.toml");
     let descriptors = protox::compile(PROTOS, ["."])?;
     prost_build::Config::new().btree_map(["."]).bytes(SHARED_FIELDS).compile_fds(descriptors)?;

@@ -76,7 +76,7 @@ provide_needs() {
         export BINARIES=$programs
     fi
     if [ "${FULL:-}" = 1 ] && has "${TAG}sim::"; then
-        step 'optimised simulator' optimised build --release -p cybermesh-sim -p cybermesh-model $LOCKED || finish
+        step 'optimised simulator' optimised build --release -p cybermesh-sim -p cybermesh-checker $LOCKED || finish
     fi
 }
 

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_model::rows::{PrincipalRow, RightsRevision, RoleRow, Space, effective_permissions, keys};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::access::{
     ADMINISTRATOR, FIRST_ROLES, FirstPrincipal, Grant, Permissions, ROLES_MAX, uses_api_keys,
 };
@@ -15,9 +17,7 @@ use cybermesh_proto::{Code, Digest};
 
 use crate::context::{ActionResult, BlockContext};
 use crate::registry::add_tenant;
-use crate::rows::{PrincipalRow, RightsRevision, RoleRow, Space, effective_permissions, keys};
 use crate::state::State;
-use crate::view::ViewError;
 
 /// The rows that a transaction would write, by name, or its refusal.
 type Checked<R> = Result<Result<BTreeMap<String, R>, Code>, ViewError>;

@@ -3,6 +3,8 @@
 //! A refused event changes nothing and has no record. Admission therefore runs the same check, [`refusal`], and keeps
 //! such events out of blocks. See `docs/reference/effects.md`, section "Agents".
 
+use cybermesh_model::rows::{Acknowledgement, AgentRow, KeyRow, Peer, STEPS_MAX, Space, TicketRow, keys};
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
@@ -17,9 +19,7 @@ use cybermesh_proto::{ChainId, Code, Digest, Height, Kid};
 use crate::context::{ActionResult, BlockContext, ItemResult};
 use crate::reachability;
 use crate::registry::{self, Candidate};
-use crate::rows::{Acknowledgement, AgentRow, KeyRow, Peer, STEPS_MAX, Space, TicketRow, keys};
 use crate::state::State;
-use crate::view::{View, ViewError};
 
 /// The block in which an event would be executed.
 #[derive(Clone, Copy, Debug)]

@@ -1,12 +1,12 @@
 //! The result of applying one block. The state store writes the whole result in one atomic batch.
 
+use cybermesh_model::history::ChangedRule;
 use cybermesh_proto::consensus::{Decision, OutboxHeads, ValidatorSet};
 use cybermesh_proto::{Digest, Height, ItemId, Kid, TimeUs, ValidatorIndex};
 pub use smol_str::SmolStr;
 
-use crate::history::ChangedRule;
 use crate::tree::TreeUpdate;
-pub use crate::view::{Replaced, Writes};
+pub use cybermesh_model::view::{Replaced, Writes};
 
 /// The journal entry of one transaction: an event of a bundle, or another item. Its bytes stay in its batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,7 +56,7 @@ pub struct SearchKeys {
 /// One outbound record of the block, as a leaf of the outbox tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OutboundRow {
-    /// The index of the topic in [`TOPICS`](crate::chain::TOPICS).
+    /// The index of the topic in [`TOPICS`](cybermesh_model::chain::TOPICS).
     pub topic: u16,
     /// The partition.
     pub partition: u32,

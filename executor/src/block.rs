@@ -4,6 +4,10 @@
 //! [`apply`] only reads the store. The caller persists the result, so a crash during execution changes
 //! nothing.
 
+use cybermesh_model::chain::Chain;
+use cybermesh_model::history::ChangedRule;
+use cybermesh_model::rows::{EpochRow, LogRow, Logs, RecentRoots, Space, keys};
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{Decision, Header, LogState, Outbox, OutboxHeads, ValidatorSet};
 use cybermesh_proto::keys::SignatureCheck;
@@ -12,15 +16,11 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Count, DecisionHash, Digest, Height, TimeUs};
 
 use crate::applied::{Applied, DecidedItem, OutboundRow, Quarantined, Replaced, Writes};
-use crate::chain::Chain;
 use crate::context::BlockContext;
 pub use crate::decoded::{DecodedBatch, DecodedItem};
-use crate::history::ChangedRule;
-use crate::rows::{EpochRow, LogRow, Logs, RecentRoots, Space, keys};
 use crate::secret::{Purpose, Secret};
 use crate::transaction::{self, Outcome};
 use crate::tree::TreeView;
-use crate::view::{View, ViewError};
 use crate::{due, finding, governance, members, outbound, policy_change, reachability, rule, subject_expiry};
 
 /// The result of the previous block, on which the next block builds.

@@ -7,6 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use cybermesh_model::chain::{Chain, Topic};
+use cybermesh_model::condition::Facts;
+use cybermesh_model::history::ChangedRule;
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::keys;
+use cybermesh_model::rows::{
+    Administrators, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms,
+};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::Header;
@@ -18,17 +29,8 @@ use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, Protocol, TimeUs};
 use smallvec::SmallVec;
 
-use crate::chain::{Chain, Topic};
-use crate::condition::Facts;
-use crate::history::ChangedRule;
-use crate::in_force::InForce;
-use crate::parameters::Parameters;
-use crate::rows::keys;
-use crate::rows::{Administrators, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms};
 use crate::secret::{Purpose, Secret};
 use crate::state::State;
-use crate::subject::Subject;
-use crate::view::{View, ViewError};
 
 /// The outcome of an item. An error aborts the block, unless it is a [`ViewError::Bound`].
 pub(crate) type ItemResult = Result<Code, ViewError>;
@@ -281,7 +283,7 @@ pub fn administrators_at(view: &dyn View, height: Height) -> Result<Option<Admin
     let (mut from, below) = keys::below(Space::Administrators, Some(height.next().get()));
     let mut newest = None;
     while let Some((key, value)) = view.first(&from, &below)? {
-        newest = Some(crate::rows::decode(&key, &value)?);
+        newest = Some(cybermesh_model::rows::decode(&key, &value)?);
         from = keys::successor(&key);
     }
     Ok(newest)

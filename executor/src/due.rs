@@ -1,9 +1,10 @@
 //! Ends the rules and proposals whose time is over, and renews the rules of scores that still qualify.
 
+use cybermesh_model::history::{self, ChangeKind};
+use cybermesh_model::rows::{Due, Origin, Proposal, RuleRow, Space, keys};
+use cybermesh_model::view::ViewError;
+
 use crate::context::BlockContext;
-use crate::history::{self, ChangeKind};
-use crate::rows::{Due, Origin, Proposal, RuleRow, Space, keys};
-use crate::view::ViewError;
 use crate::{finding, proposal, rule};
 
 /// Handles the due entries after `ctx.settled_ms`, oldest first.

@@ -3,6 +3,11 @@
 //! The events of a bundle share one lookup of their key. Each has the outcome that it would have in a bundle of its own.
 //! The order of the checks determines the outcome code. See `docs/reference/effects.md`, sections 1 and 2.
 
+use cybermesh_model::chain::Topic;
+use cybermesh_model::history::{self, Person};
+use cybermesh_model::rows::{Conduct, Key, KeyListRow, KeyRow, RuleAction, Space, Terms, keys};
+use cybermesh_model::score::ReviewStatus;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{is_evidence, is_exempt, is_reserved};
 use cybermesh_proto::genesis::Role;
@@ -10,15 +15,10 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Class, Code};
 
-use crate::chain::Topic;
 use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer};
 use crate::decoded::DecodedEvent;
-use crate::history::{self, Person};
 use crate::policy_effect::Judgement;
 use crate::request::{self, Request};
-use crate::rows::{Conduct, Key, KeyListRow, KeyRow, RuleAction, Space, Terms, keys};
-use crate::score::ReviewStatus;
-use crate::view::ViewError;
 use crate::window::{self, SeqClaim};
 use crate::{agent, finding, policy_effect};
 

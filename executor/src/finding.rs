@@ -4,6 +4,10 @@
 //! changes the conduct of the finding's producer. Each tenant has its own scores and automatic rules, unless the
 //! parameter `shared_findings` is 1. See `docs/reference/effects.md`, sections 4, 6 and 7.
 
+use cybermesh_model::rows::{Conduct, Origin, ProducerId, RuleAction, RuleRow, keys};
+use cybermesh_model::score::{BP_SCALE, Contributor, PublishedScore, ReviewStatus, ScoreRow, weight};
+use cybermesh_model::subject::{Kind, Subject};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::access::{ALL_TENANTS, all_tenants};
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
 use cybermesh_proto::message::pb::control::v1::Reputation;
@@ -11,11 +15,7 @@ use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{Code, Digest, ItemId};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
-use crate::rows::{Conduct, Origin, ProducerId, RuleAction, RuleRow, keys};
-use crate::score::{BP_SCALE, Contributor, PublishedScore, ReviewStatus, ScoreRow, weight};
 use crate::secret::Purpose;
-use crate::subject::{Kind, Subject};
-use crate::view::ViewError;
 use crate::{outbound, proposal, rule};
 
 const URN: &str = "urn:cybermesh:event:";

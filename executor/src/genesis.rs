@@ -4,6 +4,12 @@
 //! genesis, overlaid with the rows that [`carry_over`] takes from the state of the continued decision. The
 //! genesis hash therefore determines this state, too. See `docs/reference/state.md`.
 
+use cybermesh_model::chain::Chain;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{
+    Administrators, AgentRow, EpochRow, KeyPart, KeyRow, Logs, RuleRow, Space, Terms, decode, keys,
+};
+use cybermesh_model::view::{EmptyView, Row, ViewError, Writes};
 use cybermesh_proto::Height;
 use cybermesh_proto::access::all_tenants;
 use cybermesh_proto::genesis::{Genesis, RegisteredKey, TrustedGenesis};
@@ -11,16 +17,10 @@ use cybermesh_proto::wire::{List, encode_canonical};
 use thiserror::Error;
 
 use crate::block::Parent;
-use crate::chain::Chain;
-use crate::parameters::Parameters;
 use crate::registry::{self, Candidate};
-use crate::rows::{
-    Administrators, AgentRow, EpochRow, KeyPart, KeyRow, Logs, RuleRow, Space, Terms, decode, keys,
-};
 use crate::secret::Secret;
 use crate::state::State;
 use crate::tree::{Tree, TreeUpdate};
-use crate::view::{EmptyView, Row, ViewError, Writes};
 use crate::{access, policy_change};
 
 /// An error in building the genesis state.

@@ -3,6 +3,9 @@
 //! A transaction takes effect at most once, and only if enough current administrators signed it. See
 //! `docs/reference/governance.md`.
 
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::{KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::audit::{AuditEntry, GovernanceChange};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, Role};
@@ -14,10 +17,7 @@ use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Kid};
 
 use crate::context::{ActionResult, BlockContext, ItemResult};
-use crate::policy::Policy;
 use crate::registry::{self, Candidate};
-use crate::rows::{KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
-use crate::view::ViewError;
 use crate::{access, agent, members, policy_change, reader};
 
 /// Applies a transaction.

@@ -22,7 +22,7 @@
 //!
 //! ```
 //! use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-//! use cybermesh_executor::chain::Chain;
+//! use cybermesh_model::chain::Chain;
 //! use cybermesh_executor::genesis::GenesisState;
 //! use cybermesh_executor::memory::MemoryStore;
 //! use cybermesh_proto::consensus::{Batch, Header};
@@ -58,20 +58,19 @@
 //! |---|---|
 //! | [`block`], `decoded`, `context`, `parallel`, [`applied`] | the entry point, with its input, working state, threads and result |
 //! | `transaction`, `event`, [`window`], `marks` | the outcome of each transaction, the checks of an event, and replay protection |
-//! | `finding`, [`score`], `published`, [`subject`], `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
-//! | `rule`, [`winner`], [`protected`] | rules, which of them wins, and the subjects that no rule may deny |
-//! | [`history`] | the changes of rules in a block, and the people behind them |
-//! | `request`, `proposal`, `due` | operators' requests, proposed rules and the limits of automatic ones, expiry |
-//! | [`policy`], [`condition`], [`counter`], [`in_force`] | compiled policies, and those that apply to a tenant |
+//! | `finding`, `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
+//! | `rule`, `request`, `proposal`, `due` | rules, operators' requests, proposed rules and the limits of automatic ones, expiry |
 //! | `policy_effect`, `policy_change`, [`replay`] | policies and quotas for one event, their change, and trials in memory |
 //! | `governance`, [`registry`], `members`, `access`, `reader` | changes of keys, administrators, validators, rights and readers |
-//! | [`agent`], [`reachability`], [`coverage`] | tickets and agents, their silence, and which rules they enforce |
-//! | [`redrive`] | retries of rejected events |
+//! | [`agent`], [`reachability`] | tickets and agents, and their silence |
+//! | `redrive` | retries of rejected events |
 //! | [`log_report`] | the reports of validators about their own audit logs |
 //! | [`outbound`] | outbound records |
-//! | [`rows`], [`parameters`], `numbered`, `flat`, `state` | the schema of the state, and the write buffer of a block |
-//! | [`view`], [`tree`], [`secret`], [`memory`] | the store interface, the Merkle tree, its salts and an in-memory store |
-//! | [`genesis`], [`chain`] | the initial state and the constants of a chain |
+//! | `state` | the write buffer of a block |
+//! | [`tree`], [`secret`], [`memory`] | the Merkle tree, its salts and an in-memory store |
+//! | [`genesis`] | the initial state |
+//!
+//! The crate `cybermesh-model` has the rows, and the functions that clients share with the executor.
 #![cfg_attr(
     not(test),
     deny(
@@ -89,52 +88,35 @@ mod access;
 pub mod agent;
 pub mod applied;
 pub mod block;
-pub mod chain;
-pub mod condition;
 mod context;
-pub mod counter;
-pub mod coverage;
 mod decoded;
 mod due;
 mod event;
 mod finding;
-mod flat;
 pub mod genesis;
 mod governance;
-pub mod history;
-pub mod in_force;
 pub mod log_report;
 mod marks;
 mod members;
 pub mod memory;
-mod numbered;
 pub mod outbound;
 pub mod parallel;
-pub mod parameters;
-pub mod policy;
 mod policy_change;
 mod policy_effect;
 mod proposal;
-pub mod protected;
-mod published;
 pub mod reachability;
 mod reader;
-pub mod redrive;
+mod redrive;
 pub mod registry;
 pub mod replay;
 mod request;
-pub mod rows;
 mod rule;
-pub mod score;
 pub mod secret;
 mod state;
-pub mod subject;
 mod subject_expiry;
 mod transaction;
 pub mod tree;
-pub mod view;
 pub mod window;
-pub mod winner;
 
 pub use context::{administrators_at, is_executing_item};
 pub use event::charged_bytes;

@@ -1,13 +1,13 @@
 //! Records the reports of validators about their own audit logs and protocol versions. See
 //! `docs/reference/governance.md`.
 
+use cybermesh_model::rows::{Reported, Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, NodeLog};
 use cybermesh_proto::consensus::{LogReport, LogState};
 
 use crate::context::{BlockContext, ItemResult};
 use crate::members::member;
-use crate::rows::{Reported, Space, keys};
 
 /// The minimum block time between two log reports of a validator, in ms. Each report adds an audit leaf for ever,
 /// and an honest validator reports once a minute.

@@ -4,12 +4,12 @@
 //! numbers. Any event with an older used number counts as a duplicate, so that rereading a topic from its
 //! start does not flood the dead letters. See `docs/reference/effects.md`, section 3.
 
+use cybermesh_model::rows::{GROUP_SEQS, Marks, ProducerId, Stream, USERS_MAX, keys, read};
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::List;
 
 use crate::context::BlockContext;
-use crate::rows::{GROUP_SEQS, Marks, ProducerId, Stream, USERS_MAX, keys, read};
-use crate::view::{View, ViewError};
 
 /// The number of groups whose marks are stored. These groups cover 65,536 sequence numbers.
 const GROUPS_KEPT: u64 = 2048;

@@ -2,6 +2,10 @@
 //!
 //! See `docs/reference/governance.md`, sections 3 to 5.
 
+use cybermesh_model::rows::{
+    Administrators, EpochRow, Offense, RecentRoots, Reported, Space, ValidatorQuarantine, keys,
+};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::audit::{AuditEntry, Isolation};
 use cybermesh_proto::consensus::{Evidence, Validator, ValidatorSet, quorum};
 use cybermesh_proto::keys::{Algorithm, KeyList};
@@ -13,10 +17,6 @@ use crate::applied::Quarantined;
 use crate::context::{ActionResult, BlockContext, ItemResult, not_current};
 use crate::outbound;
 use crate::registry::{any_in_use, parts_of, parts_of_validator, reserve_parts};
-use crate::rows::{
-    Administrators, EpochRow, Offense, RecentRoots, Reported, Space, ValidatorQuarantine, keys,
-};
-use crate::view::ViewError;
 
 /// The maximum number of quarantine rows that a block reads. The limit allows 32 rows for each of 128
 /// validators, although fewer than a third are Byzantine.

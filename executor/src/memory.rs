@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
 use std::sync::Arc;
 
+use cybermesh_model::rows::Space;
+use cybermesh_model::view::{Row, View, ViewError, Writes};
 use cybermesh_proto::state_proof::{key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height};
 
-use crate::rows::Space;
 use crate::tree::{Scan, Tree, TreeUpdate, TreeView};
-use crate::view::{Row, View, ViewError, Writes};
 
 /// The rows and trees of all heights that have not been pruned. As a view, the store shows its newest height.
 #[derive(Clone, Debug, Default)]

@@ -4,6 +4,12 @@
 //! [`OutboundRow::leaf`] rebuilds it from the event and its outcome. An event's bytes and its bundle's signatures are
 //! therefore stored only once.
 
+use cybermesh_model::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{AgentRow, Heads, Logs, RuleRow, Space, keys};
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::consensus::{Item, Outbox, OutboxHeads, TopicHeads};
 use cybermesh_proto::event::SignedEvent;
@@ -16,16 +22,10 @@ use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{Code, Count, DecisionHash, Digest, Epoch, ItemId};
 
 use crate::applied::{OutboundBody, OutboundRow};
-use crate::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
 use crate::context::{BlockContext, PendingRecord, RecordKey};
 use crate::decoded::{DecodedEvent, subject_of};
 use crate::parallel;
-use crate::parameters::Parameters;
-use crate::rows::{AgentRow, Heads, Logs, RuleRow, Space, keys};
-use crate::score::ScoreRow;
 use crate::state::State;
-use crate::subject::Subject;
-use crate::view::{View, ViewError};
 
 use prost::Message as _;
 

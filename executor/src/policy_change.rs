@@ -2,15 +2,17 @@
 //!
 //! A transaction names the revision that its signers have seen, so a delayed transaction cannot undo a later change.
 
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::{
+    Held, Key, Mode, Origin, Policies, Proposal, Review, Revision, RuleRow, Space, keys,
+};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::wire::{Blob, decode_canonical};
 use cybermesh_proto::{Code, ItemId};
 
 use crate::context::{ActionResult, BlockContext};
-use crate::policy::Policy;
-use crate::rows::{Held, Key, Mode, Origin, Policies, Proposal, Review, Revision, RuleRow, Space, keys};
 use crate::state::State;
-use crate::view::ViewError;
 use crate::{proposal, registry, rule};
 
 /// Writes the policy of height 0.

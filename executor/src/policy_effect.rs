@@ -1,18 +1,18 @@
 //! Applies the policies of a tenant to one event. See `docs/reference/effects.md`, section "Policies".
 
+use cybermesh_model::condition::Facts;
+use cybermesh_model::counter::{Counter, MEMORY_MS, Offence};
+use cybermesh_model::in_force::{InForce, Running};
+use cybermesh_model::policy::{Action, PolicyRule, Trigger};
+use cybermesh_model::rows::{Cause, Held, Meter, Origin, RuleAction, RuleRow, Usage, keys};
+use cybermesh_model::score::{HALVINGS_MAX, ScoreRow};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Kid;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::wire::{Blob, List};
 
-use crate::condition::Facts;
 use crate::context::{BlockContext, EventContext, Producer};
-use crate::counter::{Counter, MEMORY_MS, Offence};
-use crate::in_force::{InForce, Running};
-use crate::policy::{Action, PolicyRule, Trigger};
-use crate::rows::{Cause, Held, Meter, Origin, RuleAction, RuleRow, Usage, keys};
-use crate::score::{HALVINGS_MAX, ScoreRow};
-use crate::subject::Subject;
-use crate::view::ViewError;
 use crate::{proposal, rule};
 
 /// What the policies make of an event.

@@ -2,18 +2,18 @@
 //!
 //! A proposal lies in a space that agents cannot read, and has no record on `control.policy.v1`.
 
+use cybermesh_model::history::{self, ChangeKind};
+use cybermesh_model::policy::{DAY_MS, PolicyId};
+use cybermesh_model::protected::is_wider;
+use cybermesh_model::rows::{Activity, Due, Held, Origin, Proposal, RuleRow, keys};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::Text;
 
 use crate::context::BlockContext;
-use crate::history::{self, ChangeKind};
-use crate::policy::{DAY_MS, PolicyId};
-use crate::protected::is_wider;
-use crate::rows::{Activity, Due, Held, Origin, Proposal, RuleRow, keys};
 use crate::rule::{self, Change};
-use crate::subject::Subject;
-use crate::view::ViewError;
 
 /// Stores a proposal, and replaces the earlier one of the same source. Returns `false` if the tenant has no room.
 pub(crate) fn put(ctx: &mut BlockContext<'_>, rule: RuleRow, held: Held) -> Result<bool, ViewError> {

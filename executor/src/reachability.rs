@@ -4,13 +4,13 @@
 //! only moves the deadline in the agent's row. The entry in the queue follows when it comes up, so deleted entries lie
 //! behind the clock, and no scan passes over them.
 
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{AgentClock, AgentDue, AgentRow, Space, keys};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::audit::{AgentChange, AuditEntry, Reachability};
 
 use crate::context::BlockContext;
 use crate::outbound;
-use crate::parameters::Parameters;
-use crate::rows::{AgentClock, AgentDue, AgentRow, Space, keys};
-use crate::view::ViewError;
 
 /// An agent is stale after 2 quiet periods without an acknowledgement.
 pub const STALE_PERIODS: u64 = 2;

@@ -2,13 +2,13 @@
 //!
 //! A removed reader keeps its row and its revision, so a delayed transaction cannot bring old keys back.
 
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::reader::{READERS_MAX, Reader};
 
 use crate::context::{ActionResult, BlockContext};
 use crate::registry;
-use crate::rows::{Space, keys};
 
 /// Creates, replaces or removes a reader.
 pub(crate) fn set(ctx: &mut BlockContext<'_>, change: &pb::SetReader) -> ActionResult {

@@ -5,7 +5,11 @@
 //! the embedded event, because no validator has checked the size or signatures of an event from a closed gap.
 //! See `docs/reference/governance.md`, section 6.
 
-use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
+use cybermesh_model::chain::Topic;
+use cybermesh_model::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};
+use cybermesh_model::rows::{KeyRow, ProducerId, RecentRoots, Redriven, Space, keys};
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::event::{SignedEvent, Signer};
 use cybermesh_proto::genesis::Role;
@@ -15,19 +19,13 @@ use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{Class, Code, Digest, Height, Kid};
+use cybermesh_proto::{Code, Digest, Height, Kid};
 
-use crate::chain::Topic;
 use crate::context::{BlockContext, ItemResult, PendingRecord};
 use crate::decoded::{DecodedEvent, subject_of};
 use crate::event::{self, Sender};
 use crate::registry::active_key_at;
-use crate::rows::{CHUNK_SEQS, KeyRow, ProducerId, RecentRoots, Redriven, Space, keys};
 use crate::tree::Tree;
-use crate::view::ViewError;
-
-/// The maximum number of redrive attempts for one sequence number.
-pub const ATTEMPTS_MAX: u32 = 5;
 
 /// Validates a redrive and retries its event. `tree` is that of the state before the block.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedrive) -> ItemResult {
@@ -152,18 +150,6 @@ fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &R
     same && is_rejection(leaf.outcome) && in_block && in_history
 }
 
-/// Returns whether an outcome is final and means neither success nor a duplicate.
-#[must_use]
-pub fn is_rejection(outcome: u16) -> bool {
-    Code::from_number(outcome).is_some_and(|code| {
-        let effective = matches!(
-            code,
-            Code::EventApplied | Code::EventAppliedLate | Code::EventSeqUsed | Code::AgentApplied
-        );
-        code.class() == Class::Final && !effective
-    })
-}
-
 fn proves_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
     let Ok(leaf) = decode_canonical::<AuditLeaf>(&proof.leaf) else { return false };
     let Some(path) = path(&proof.path) else { return false };
@@ -171,20 +157,6 @@ fn proves_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) 
     let hash = leaf_hash(&proof.leaf);
     let in_log = verify_inclusion(&hash, proof.index, recent.audit_size, &path, &recent.audit_root).is_ok();
     in_log && was_unused(range, origin)
-}
-
-/// Returns whether the closed range contains the event's sequence number as an unused number.
-#[must_use]
-pub fn was_unused(range: &SeqRange, origin: &SignedEvent) -> bool {
-    let event = origin.event();
-    let within = (range.first.get()..=range.last.get()).contains(&event.seq);
-    let here = range.kid == origin.producer() && range.stream == event.stream && within;
-    let offset = event.seq.saturating_sub(1) % CHUNK_SEQS;
-    let used = |bits: &[u8; 128]| {
-        let byte = usize::try_from(offset >> 3).ok().and_then(|at| bits.get(at)).copied().unwrap_or(u8::MAX);
-        byte & (1 << (offset & 7)) != 0
-    };
-    here && !range.bitmap.as_ref().is_some_and(|bitmap| used(&bitmap.0))
 }
 
 fn path(steps: &[Vec<u8>]) -> Option<Vec<Digest>> {

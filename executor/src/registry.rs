@@ -1,5 +1,9 @@
 //! The key registry. A public key that has been used in any role can never be registered again.
 
+use cybermesh_model::rows::{
+    Conduct, Groups, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
+};
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, Role};
@@ -8,11 +12,7 @@ use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid};
 
 use crate::context::BlockContext;
-use crate::rows::{
-    Conduct, Groups, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
-};
 use crate::state::State;
-use crate::view::{View, ViewError};
 
 /// A key that is valid at a given height, with the data needed to verify a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,11 +31,11 @@ pub struct ActiveKey {
 
 /// Returns a key as it was registered after `height`. The view may be of that height or of a later height.
 pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Option<ActiveKey>, ViewError> {
-    let Some(row) = crate::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))? else {
+    let Some(row) = cybermesh_model::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))? else {
         return Ok(None);
     };
     let Some(terms) = row.at(height).cloned() else { return Ok(None) };
-    let key_list = crate::rows::read::<KeyListRow>(view, &keys::by_kid(Space::KeyLists, kid))?;
+    let key_list = cybermesh_model::rows::read::<KeyListRow>(view, &keys::by_kid(Space::KeyLists, kid))?;
     let missing = || ViewError::Fault(format!("the key {kid} has no key list"));
     Ok(Some(ActiveKey {
         role: row.role,
@@ -48,7 +48,7 @@ pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Optio
 
 /// Returns the height at which a key ends, if an end is set.
 pub fn end_of(view: &dyn View, kid: &Kid) -> Result<Option<Height>, ViewError> {
-    Ok(crate::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))?.and_then(|row| row.end))
+    Ok(cybermesh_model::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))?.and_then(|row| row.end))
 }
 
 /// A key about to be registered.

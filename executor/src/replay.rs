@@ -3,6 +3,11 @@
 //! A replay uses the code of a block, but starts without scores and rules, and builds no tree and no log. It checks no
 //! signature and no sequence number, so the caller passes each decided event once.
 
+use cybermesh_model::chain::{Chain, Topic};
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::policy::PolicyId;
+use cybermesh_model::rows::{Activity, KeyRow, Policies, Space, keys};
+use cybermesh_model::view::{EmptyView, ViewError};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
@@ -11,15 +16,10 @@ use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Height, Kid};
 use prost::Message as _;
 
-use crate::chain::{Chain, Topic};
 use crate::context::{BlockContext, PendingRecord, Producer};
 use crate::decoded::{DecodedEvent, subject_of};
-use crate::parameters::Parameters;
-use crate::policy::PolicyId;
-use crate::rows::{Activity, KeyRow, Policies, Space, keys};
 use crate::secret::Secret;
 use crate::state::State;
-use crate::view::{EmptyView, ViewError};
 use crate::{due, event, registry};
 
 /// A state in memory.

@@ -1,5 +1,11 @@
 //! Applies operators' requests to make, approve and lift rules. See `docs/reference/effects.md`, section 7.
 
+use cybermesh_model::history::{self, ChangeKind, Person};
+use cybermesh_model::protected::is_wider;
+use cybermesh_model::rows::{Conduct, Held, Origin, Proposal, RuleAction, RuleRow, keys};
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::subject::{Kind, Subject};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Code;
 use std::sync::Arc;
 
@@ -10,12 +16,6 @@ use cybermesh_proto::scope::{Scope, tenant_of};
 use cybermesh_proto::wire::{Blob, List};
 
 use crate::context::{BlockContext, EventContext, ItemResult, Producer};
-use crate::history::{self, ChangeKind, Person};
-use crate::protected::is_wider;
-use crate::rows::{Conduct, Held, Origin, Proposal, RuleAction, RuleRow, keys};
-use crate::score::ScoreRow;
-use crate::subject::{Kind, Subject};
-use crate::view::ViewError;
 use crate::{proposal, registry, rule};
 
 /// What an event `Rule.*` asks for.

@@ -5,6 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use cybermesh_model::history::{self, ChangeKind};
+use cybermesh_model::rows::{
+    Conduct, Due, Key, KeyRow, Origin, ProducerId, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow,
+    Space, keys,
+};
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Count;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::{AuditEntry, RuleChange, RulesLeftOut};
@@ -12,13 +19,6 @@ use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::{Blob, List, Text};
 
 use crate::context::BlockContext;
-use crate::history::{self, ChangeKind};
-use crate::rows::{
-    Conduct, Due, Key, KeyRow, Origin, ProducerId, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow,
-    Space, keys,
-};
-use crate::score::ScoreRow;
-use crate::view::ViewError;
 use crate::{agent, outbound};
 
 /// The reason for lifting the rule of a score that a policy has turned off.

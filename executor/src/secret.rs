@@ -4,14 +4,15 @@
 //! that has missed one event cannot compute a salt or a nonce, and so cannot check a guess against a hash
 //! that it sees in a proof.
 
+use cybermesh_model::rows::{Row, Space};
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::hash::{sha256, tagged};
 use cybermesh_proto::wire::Fixed;
+use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{Digest, Height};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::decoded::{Content, DecodedBatch};
-use crate::rows::row;
 
 /// The row of the secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -19,7 +20,14 @@ pub struct Secret {
     hash: Digest,
 }
 
-row!(Secret, Secret, "secret row", 48);
+impl Wire for Secret {
+    const NAME: &'static str = "secret row";
+    const BYTES_MAX: usize = 48;
+}
+
+impl Row for Secret {
+    const SPACE: Space = Space::Secret;
+}
 
 /// The use of a derived value.
 #[derive(Clone, Copy)]

@@ -5,20 +5,20 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::reader::Reader;
-use cybermesh_proto::wire::{Wire, encode_canonical};
-
-use crate::parallel;
-use crate::parameters::Parameters;
-use crate::rows::{
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{
     Activity, Administrators, AgentClock, AgentDue, AgentRow, Chunk, Conduct, Due, EpochRow, Heads, Key,
     KeyListRow, KeyPart, KeyRow, Logs, Marks, Offense, Peer, Policies, PrincipalRow, Proposal, RecentRoots,
     Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row, RuleCounts, RuleRow, ScopeRow,
     SeenTransaction, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine, decode, keys,
 };
-use crate::score::ScoreRow;
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::view::{Replaced, View, ViewError, Writes};
+use cybermesh_proto::reader::Reader;
+use cybermesh_proto::wire::{Wire, encode_canonical};
+
+use crate::parallel;
 use crate::secret::Secret;
-use crate::view::{Replaced, View, ViewError, Writes};
 
 macro_rules! state {
     ($($field:ident: $row:ty,)+) => {

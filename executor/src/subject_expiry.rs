@@ -5,13 +5,13 @@
 //! the age of the others. The tree names the oldest scores, so a block reads only the rows that it deletes. See
 //! `docs/reference/effects.md`, section 4.
 
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::score::{HALVINGS_MAX, ScoreRow};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::state_proof::scope_of;
 
 use crate::context::BlockContext;
-use crate::rows::{Space, keys};
-use crate::score::{HALVINGS_MAX, ScoreRow};
 use crate::tree::{OldScore, TreeView};
-use crate::view::ViewError;
 
 /// Deletes scores that existed before this block. Returns how many went because their tenant was above its limit.
 pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u64, ViewError> {

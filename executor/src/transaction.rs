@@ -3,6 +3,7 @@
 //! Every transaction gets an outcome, a journal entry and a leaf in the block's tree. A transaction that fails affects no
 //! other, not even a neighbour in its bundle.
 
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::LogState;
 use cybermesh_proto::merkle::{leaf_hash_of, root_of};
@@ -15,7 +16,6 @@ use crate::context::{BlockContext, ItemResult, PendingRecord};
 use crate::decoded::{Content, DecodedBatch, DecodedEvent, Transaction};
 use crate::event::{self, Sender};
 use crate::tree::Tree;
-use crate::view::ViewError;
 use crate::{governance, log_report, members, parallel, redrive};
 
 /// An executed transaction.

@@ -4,14 +4,14 @@
 //! audit log records old holes, and the unused numbers that an advancing window closes. See
 //! `docs/reference/effects.md`, section 3.
 
+use cybermesh_model::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys, read};
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::Count;
 use cybermesh_proto::audit::{AuditEntry, SeqRange};
 use cybermesh_proto::event::BareEvent;
 
 use crate::context::BlockContext;
 use crate::marks::StreamMarks;
-use crate::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys, read};
-use crate::view::{View, ViewError};
 
 /// The window size: a stream may run 524,288 sequence numbers ahead of its first hole. An advance leaves about half
 /// of them open at least, which is twice the number of records by which a node reads ahead on Kafka.

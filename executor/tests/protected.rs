@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use cybermesh_executor::protected::Protected;
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::protected::Protected;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::genesis;
 use cybermesh_proto::wire::Text;
 use proptest::prelude::*;

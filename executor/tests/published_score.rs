@@ -1,6 +1,6 @@
 //! Tests that consumers can extrapolate a decaying score from its last record.
 
-use cybermesh_executor::score::{Contributor, PublishedScore, ScoreRow};
+use cybermesh_model::score::{Contributor, PublishedScore, ScoreRow};
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Digest, ItemId, Kid};
 use proptest::prelude::*;

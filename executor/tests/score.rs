@@ -1,7 +1,7 @@
 //! Tests how findings combine into a score, how the score decays and how verdicts change it.
 
-use cybermesh_executor::counter::{Counter, CounterId};
-use cybermesh_executor::score::{
+use cybermesh_model::counter::{Counter, CounterId};
+use cybermesh_model::score::{
     CONTRIBUTIONS_MAX, Contribution, Contributor, PublishedScore, REASONS_MAX, ReviewStatus, ScoreRow,
     decayed, weight,
 };

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::score::{
+use cybermesh_model::score::{
     CONTRIBUTIONS_MAX, Contributor, Corroboration, ReviewStatus, ScoreRow, decayed,
 };
 use cybermesh_proto::wire::{Text, decode_canonical, encode_canonical};

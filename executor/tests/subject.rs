@@ -1,6 +1,6 @@
 //! Tests the parsing and normalization of subjects.
 
-use cybermesh_executor::subject::{Kind, Subject};
+use cybermesh_model::subject::{Kind, Subject};
 use proptest::prelude::*;
 
 fn read(kind: &str, value: &str) -> Option<(String, String)> {

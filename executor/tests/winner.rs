@@ -1,8 +1,8 @@
 //! Tests which rule wins, with the cases that also test the Python kit.
 
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, keys};
-use cybermesh_executor::subject::Subject;
-use cybermesh_executor::winner::{matches, overrides, ranked};
+use cybermesh_model::rows::{Origin, RuleAction, RuleRow, keys};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::winner::{matches, overrides, ranked};
 use cybermesh_proto::Height;
 use cybermesh_proto::wire::{Blob, List, Text};
 use serde_json::Value;

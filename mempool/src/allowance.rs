@@ -15,12 +15,12 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use cybermesh_executor::charged_bytes;
-use cybermesh_executor::condition::Facts;
-use cybermesh_executor::in_force::InForce;
-use cybermesh_executor::policy::Priority;
-use cybermesh_executor::rows::{Account, Key, KeyRow, Meter, Policies, Row, Space, Usage, keys, read};
-use cybermesh_executor::subject::Subject;
-use cybermesh_executor::view::{View, ViewError};
+use cybermesh_model::condition::Facts;
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::policy::Priority;
+use cybermesh_model::rows::{Account, Key, KeyRow, Meter, Policies, Row, Space, Usage, keys, read};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event_type::is_exempt;
 use cybermesh_proto::{Code, Height, Refusal};

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_executor::rows::{Key, Usage};
+use cybermesh_model::rows::{Key, Usage};
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
 use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::genesis::Role;

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_executor::applied::DecidedItem;
-use cybermesh_executor::view::{View, ViewError};
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::consensus::{Batch, BatchRef, Evidence};
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::planted::{Fault, planted};

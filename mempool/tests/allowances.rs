@@ -3,10 +3,10 @@
 use cybermesh_effects::items::{bundle, event, governance, signed};
 use cybermesh_effects::system_items::amend;
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
-use cybermesh_executor::condition::{Condition, Node as Test};
-use cybermesh_executor::policy::{Per, Policy, PolicyId, Priority, Quota, Rate};
-use cybermesh_executor::view::{Row, View, ViewError};
 use cybermesh_mempool::{Admission, CheckedBatch, ItemOutcome, Lane};
+use cybermesh_model::condition::{Condition, Node as Test};
+use cybermesh_model::policy::{Per, Policy, PolicyId, Priority, Quota, Rate};
+use cybermesh_model::view::{Row, View, ViewError};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{AmendKey, PolicyMode, SetPolicy};

@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, Client};
-use cybermesh_executor::rows::keys;
-use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::events::anomaly;
 use cybermesh_keys::Signer as _;
+use cybermesh_model::rows::keys;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::BundleDraft;
 use cybermesh_proto::message::pb::event::v1::Trace;

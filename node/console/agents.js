@@ -3,13 +3,14 @@
 import { completeness, failedPage, proven, scopeName, switchNotice } from './badges.js';
 import { shareBar } from './charts.js';
 import { clipped, h, isolated, quoted, replace } from './dom.js';
-import { clock, number, plural } from './format.js';
+import { clock, msOf, number, plural } from './format.js';
 import { card, lead, linkButton, note, nowrap, table, toned } from './parts.js';
 import { eventLink, href, subjectLink, tenantOf } from './routes.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Tone } from './parts.js' */
-/** @import { Agent, BoundAgent, Coverage, Enforcement, OutputFailure } from './types.js' */
+/** @import { Acknowledgement, Agent, OutputFailure } from 'answers' */
+/** @import { BoundAgent } from './types.js' */
 /** @import { View } from './view.js' */
 /** @typedef {{agent: Agent, state: string}} Entry */
 
@@ -23,7 +24,7 @@ const FLEET_TONES = { unreachable: 'failed', 'with failures': 'failed', stale: '
 const COVERAGE_TONES = {
   failed: 'failed',
   silent: 'failed',
-  'no output': 'warning',
+  no_output: 'warning',
   uncertain: 'warning',
   paused: 'warning',
   pending: 'warning',
@@ -37,7 +38,7 @@ function failureText({ output, kind, value, reason }) {
   return isolated(`${output}${value && `, ${kind} ${value}`}: ${reason}`);
 }
 
-/** Lists the failures that an agent has named, and counts the others. @param {Enforcement} signed */
+/** Lists the failures that an agent has named, and counts the others. @param {Acknowledgement} signed */
 export function failures({ failed, failures: named }) {
   return failed > 0 && h('ul', {},
     named.map((failure) => h('li', {}, failureText(failure))),
@@ -45,8 +46,8 @@ export function failures({ failed, failures: named }) {
 }
 
 /** Links the newest acknowledgement to its receipt. @param {Agent} agent @returns {Content} */
-function acknowledged({ last, enrolled_ms }) {
-  return last ? eventLink(last.id, nowrap(clock(last.at_ms))) : `never, enrolled at ${clock(enrolled_ms)}`;
+function acknowledged({ last, enrolled_at }) {
+  return last ? eventLink(last.id, nowrap(clock(last.at))) : `never, enrolled at ${clock(enrolled_at)}`;
 }
 
 /** @param {Agent} agent */
@@ -56,7 +57,7 @@ function outputs({ last }) {
 
 /** @param {Agent} agent */
 function attributes(agent) {
-  return agent.attributes.map(({ name, value }) => `${name}=${value}`);
+  return Object.entries(agent.attributes).map(([name, value]) => `${name}=${value}`);
 }
 
 /**
@@ -68,7 +69,7 @@ function attributes(agent) {
 function agentList(view, entries, tones, columns, cells) {
   const groups = Object.entries(tones).map(([label, tone]) => {
     const members = entries.filter(({ state }) => state === label);
-    return { label, tone, members, count: members.length };
+    return { label: label.replace('_', ' '), tone, members, count: members.length };
   }).filter(({ count }) => count > 0);
   const text = h('input', { value: view.route.query.get('filter'), placeholder: 'any', autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' });
   const state = h('select', {}, h('option', { value: '' }, 'any'), groups.map(({ label }) => h('option', {}, label)));
@@ -108,15 +109,10 @@ function agentList(view, entries, tones, columns, cells) {
   ];
 }
 
-function noVerifier() {
-  return lead('The console cannot show agents without the verifier.',
-    h('p', {}, 'Run ', h('code', {}, 'cybermesh agent list'), ' or ', h('code', {}, 'cybermesh rule coverage'), '.'));
-}
-
 /** @param {Agent} agent @param {number} nowMs The time of the proven block. */
 function fleetState({ reachability, last }, nowMs) {
   if (reachability !== 'healthy' || !last) return reachability;
-  if (last.paused_until_ms > nowMs) return 'paused';
+  if (msOf(last.paused_until) > nowMs) return 'paused';
   return last.failed > 0 ? 'with failures' : reachability;
 }
 
@@ -127,7 +123,7 @@ function fleetCells({ agent, state }, nowMs) {
     h('strong', {}, isolated(path)),
     [
       nowrap(toned(FLEET_TONES[state], reachability, state !== reachability && `, ${state}`)),
-      last && last.paused_until_ms > nowMs && note(`The pause ends at ${clock(last.paused_until_ms)}.`),
+      last && msOf(last.paused_until) > nowMs && note(`The pause ends at ${clock(last.paused_until)}.`),
       last && last.failed > 0 && h('details', {}, h('summary', {}, plural(last.failed, 'failure')), failures(last)),
     ],
     acknowledged(agent),
@@ -141,7 +137,6 @@ function fleetCells({ agent, state }, nowMs) {
 export function agentsPage(view) {
   return view.run(async () => {
     const result = await (await view.chain()).agents(view.signal);
-    if (!result) return view.show(noVerifier());
     if (result.proof === 'failed') return view.show(failedPage(result.failure));
     const nowMs = Number(result.time_ms);
     const entries = result.value.agents.map((agent) => ({ agent, state: fleetState(agent, nowMs) }));
@@ -161,17 +156,17 @@ export function agentsPage(view) {
 }
 
 /** @param {BoundAgent} bound @returns {Content} */
-function coverageState({ agent, state, at_ms, failure }) {
+function coverageState({ agent, state, at, failure }) {
   const time = { enforcing: 'since', silent: 'since', paused: 'until' }[/** @type {string} */ (state)];
   const remark = {
     pending: 'The agent has not acknowledged the rule yet.',
     uncertain: `The agent has ${plural(agent.last?.failed ?? 0, 'failure')}, and has not named all of them.`,
-    'no output': 'No output of the agent takes this kind of subject.',
+    no_output: 'No output of the agent takes this kind of subject.',
     allowed: 'An allow rule wins.',
     suspended: 'A kill switch suspends the rule.',
   }[/** @type {string} */ (state)];
   return [
-    nowrap(toned(COVERAGE_TONES[state], state), time && ` ${time} ${clock(at_ms)}`),
+    nowrap(toned(COVERAGE_TONES[state], state.replace('_', ' ')), time && ` ${time} ${clock(at)}`),
     failure ? note(failureText(failure)) : remark && note(remark),
   ];
 }
@@ -188,8 +183,8 @@ function coverageCells(bound) {
   ];
 }
 
-/** @param {Coverage} coverage @returns {Content} */
-function coverageConclusion({ kind, value, bound }) {
+/** @param {string[]} subject @param {BoundAgent[]} bound @returns {Content} */
+function coverageConclusion([kind, value], bound) {
   if (bound.length === 0) return ['No rule tells an agent to block ', kind, ' ', quoted(value), '.'];
   const having = (/** @type {Tone} */ tone) => bound.filter(({ state }) => COVERAGE_TONES[state] === tone).length;
   /** @type {Tone[]} */
@@ -205,13 +200,14 @@ export function coveragePage(view) {
   const [kind = '', ...rest] = view.route.parts;
   const tenant = view.route.query.get('tenant');
   return view.run(async () => {
-    const result = await (await view.chain()).coverage({ kind, value: rest.join('/'), tenant }, view.signal);
-    if (!result) return view.show(noVerifier());
+    const result = await (await view.chain()).agents(view.signal, { kind, subject: rest.join('/'), tenant });
     if (result.proof === 'failed') return view.show(failedPage(result.failure));
-    const { value, bound, unbound, switches } = result.value;
-    const subject = [result.value.kind, value];
+    const { agents, kill_switches: switches, subject: named } = result.value;
+    const bound = agents.flatMap((agent) => (agent.coverage ? [{ ...agent.coverage, agent }] : []));
+    const unbound = agents.length - bound.length;
+    const subject = [named?.kind ?? kind, named?.value ?? ''];
     view.show(
-      lead(coverageConclusion(result.value),
+      lead(coverageConclusion(subject, bound),
         h('p', {}, 'Coverage shows what the agents have signed, not what their hosts do. ',
           unbound > 0 && `${plural(unbound, 'agent has', 'agents have')} no blocking rule about this subject. `,
           completeness(result, 'rules and agents')),

@@ -7,8 +7,11 @@ import { lookedUp } from './proof.js';
 import { href, subjectLink, tenantOf } from './routes.js';
 
 /** @import { Content } from './dom.js' */
-/** @import { Extent, Failure, Outcome, Result, Rule, Switches } from './types.js' */
+/** @import { AsOf, Outcome, Rule } from 'answers' */
+/** @import { Failure, Result } from './types.js' */
 
+/** An answer has the first 16 kill switches. */
+const SWITCHES_MAX = 16;
 /** An idle chain decides a block every 10 s, and `core.idle_block_ms` allows at most 60 s. An older decision is overdue. */
 const DECISION_AGE_MS = 70_000;
 export const ACTION_TONES = { deny: 'failed', quarantine: 'warning', allow: 'ok', suspend: 'warning' };
@@ -51,9 +54,9 @@ export function reportedList(hint = 'Select an event to verify it.') {
   return h('div', { class: 'proven' }, badge, hint && note(hint));
 }
 
-/** Says from when an answer is complete, if it does not cover its whole range. @param {{complete_since_ms: number | null}} answer */
-export function partialNote({ complete_since_ms }) {
-  return complete_since_ms !== null && note(toned('warning', `The answer is complete only since ${clock(complete_since_ms)}.`));
+/** Says from when an answer is complete, if it does not cover its whole range. @param {{as_of: AsOf}} answer */
+export function partialNote({ as_of: { complete_since } }) {
+  return complete_since !== null && note(toned('warning', `The answer is complete only since ${clock(complete_since)}.`));
 }
 
 /** @param {Failure} failure */
@@ -76,7 +79,7 @@ export function severity(id) {
 
 /** @param {Outcome} outcome */
 export function outcomeName(outcome) {
-  return outcome.code ?? `outcome ${outcome.number}`;
+  return outcome.code || `outcome ${outcome.number}`;
 }
 
 /** @param {string} scope */
@@ -94,28 +97,29 @@ export function reason(rule) {
 
 /**
  * Says for which tenants a list is complete.
- * @param {{proof: string, value: {extent: Extent | null}}} result @param {'rules' | 'agents' | 'rules and agents'} [content]
+ * @param {{proof: string, reason?: string, value: {as_of: AsOf}}} result @param {'rules' | 'agents' | 'rules and agents'} [content]
  */
-export function completeness({ proof, value: { extent } }, content = 'rules') {
-  if (!extent) return `Without the verifier, the list of ${content} may be incomplete.`;
+export function completeness({ proof, reason: cause, value: { as_of } }, content = 'rules') {
+  if (cause === 'no-verifier') return `Without the verifier, the list of ${content} may be incomplete.`;
   const claim = `The list of ${content} ${proof === 'verified' ? 'is proven complete for' : 'covers'}`;
-  const { tenants, all } = extent;
+  const { tenants, all_tenants: all } = as_of;
   if (all) return `${claim} all tenants.`;
   const none = content === 'rules' ? 'the rules that bind everybody' : 'no tenant';
   const own = tenants.length === 0 ? none : `${tenants.length === 1 ? 'tenant' : 'tenants'} ${listed(tenants)}`;
   return `${claim} ${own}. It leaves out the ${content} of other tenants.`;
 }
 
-/** Returns a notice about the standing kill switches. @param {Switches} switches @param {string} [about] Limits the counted rules. */
-export function switchNotice({ count, first }, about = '') {
-  const describe = (/** @type {Switches['first'][number]} */ { rule, suspends }) => h('p', {},
+/** Returns a notice about the standing kill switches. @param {Rule[]} first @param {string} [about] Limits the counted rules. */
+export function switchNotice(first, about = '') {
+  const count = first.length;
+  const describe = (/** @type {Rule} */ rule) => h('p', {},
     isolated(rule.scope === '*' ? 'All agents' : `The agents of ${scopeName(rule.scope)}`),
-    ` ignore automatic rules until ${clock(rule.expires_at_ms, 'minutes')} (`, h('span', {}, reason(rule)), '). ',
-    suspends !== null && `The switch suspends ${suspends === 0 ? 'no rule' : plural(suspends, 'rule')}${about}.`);
+    ` ignore automatic rules until ${clock(rule.expires_at, 'minutes')} (`, h('span', {}, reason(rule)), '). ',
+    `The switch suspends ${rule.suspends === 0 ? 'no rule' : plural(rule.suspends, 'rule')}${about}.`);
   return count > 0 && h('div', { class: 'notice warning', 'data-key': 'switches' },
     h('p', {}, toned('warning', h('strong', {}, count === 1 ? 'A kill switch stands.' : `${number(count)} kill switches stand.`))),
     first.map(describe),
-    note(count > first.length && `These are the first ${first.length}. `, 'The rules of operators stay in force. ', h('code', {}, 'cybermesh rule resume'), ' ends a switch.'));
+    note(count === SWITCHES_MAX && 'Further ones may stand. ', 'The rules of operators stay in force. ', h('code', {}, 'cybermesh rule resume'), ' ends a switch.'));
 }
 
 /** @param {Pick<Rule, 'action' | 'scope' | 'suspended_for'>} rule */
@@ -135,7 +139,7 @@ export function rulesTable(rules) {
     actionCell(rule),
     isolated(scopeName(rule.scope)),
     number(rule.priority),
-    [nowrap(clock(rule.expires_at_ms, 'minutes')), note(relative(rule.expires_at_ms))],
+    [nowrap(clock(rule.expires_at, 'minutes')), note(relative(rule.expires_at))],
     reason(rule),
     (rule.action === 'deny' || rule.action === 'quarantine')
       && h('a', { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) }, 'coverage'),

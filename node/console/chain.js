@@ -1,24 +1,28 @@
 // Asks the node about the chain, and verifies each answer against the pinned genesis hash.
 //
 // The verifier gets the question together with the proofs, and builds the value from the proven bytes. Without a pinned
-// hash, the verifier uses the node's own genesis, and every result is `unchecked`. Without a verifier, `reported.js`
-// builds the value from the node's JSON. Refused and unanswered requests throw an `ApiError`.
+// hash, the verifier uses the node's own genesis, and every result is `unchecked`. Without a verifier, the value
+// is the node's own answer. Refused and unanswered requests throw an `ApiError`.
 
-import { invalidReply, nullFor } from './api.js';
+import { nullFor } from './api.js';
+import { msOf } from './format.js';
 import { atOneHeight, fetchLists } from './lists.js';
-import { reportedEpochs, reportedItem, reportedRuleList, reportedSubject, reportedValidators } from './reported.js';
 import { bytesFromBase64, loadVerifier } from './verifier.js';
 
 /** @import { Api } from './api.js' */
 /** @import { Verifier } from './verifier.js' */
-/** @import { Block, Epoch, Failure, ItemDetails, ItemResult, Lookup, ReceiptReport, Result, Rule } from './types.js' */
-/** @import { Coverage, Fleet, RuleList, Subject, Trust, Validators } from './types.js' */
+/** @import { Height } from 'answers' */
+/** @import { Epoch, Explained, Failure, Finding, ItemDetails, ItemResult, Lookup, ReceiptReport, Result } from './types.js' */
+/** @import { AgentList, RuleList, Subject } from 'answers' */
+/** @import { Trust, Validators } from './types.js' */
 /** @typedef {{get(): string|null, set(value: string): void}} Stored A text that outlives the page. */
 
 /** Heartbeats that are older than 30 s say nothing about the present, even allowing for a wrong clock. */
 const HEARTBEAT_AGE_MS = 30_000;
 /** A page resolves at most 16 names and 16 findings, because each one costs a request. */
 const LOOKUPS_MAX = 16;
+/** A list shows the newest 1,000 rules, because a browser cannot lay out the 200,000 that a tenant may have. */
+const RULES_MAX = 1000;
 /** A full cache of names and findings is emptied. */
 const CACHED_MAX = 1024;
 
@@ -82,12 +86,15 @@ export class Chain {
 
   /**
    * Fetches an answer and verifies it. If the epoch changes meanwhile, the function asks again.
-   * @param {string} operation
-   * @param {() => Promise<any>} ask Returns the question and the node's replies, as the operation expects them.
-   * @param {(request: any) => {value: any, height?: number, time_ms?: number}} reported Reads the node's JSON.
-   * @returns {Promise<Result<any>>}
+   * @param {string} operation The name of a call of `Query`.
+   * @param {string} path
+   * @param {{named?: object, query?: import('./types.js').Query, whole?: boolean}} request `named` has the fields that
+   *   the path contains. With `whole`, the verifier returns all pages of a list.
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<Result<any> & {reply?: any}>}
    */
-  async #prove(operation, ask, reported) {
+  async #prove(operation, path, { named, query, whole }, signal) {
+    const question = Object.fromEntries(Object.entries({ ...query, ...named }).filter(([, value]) => value !== null));
     const { failure, reason } = this.trust;
     if (failure) return { proof: 'failed', failure };
     // The loop terminates, because each further round needs a verified epoch change.
@@ -95,17 +102,27 @@ export class Chain {
       const behind = this.verifier && (await this.#recall(this.verifier));
       if (behind) return { proof: 'failed', failure: behind };
       const epoch = this.#epoch;
-      const request = await ask();
-      if (!this.verifier) {
-        const { value, height = null, time_ms = null } = readReported(reported, request);
-        return { proof: 'unchecked', reason: 'no-verifier', value, height, time_ms };
+      const { verifier } = this;
+      const ask = () => this.#api.json(path, { ...query, proof: Boolean(verifier) || operation === 'GetEvent' }, signal);
+      if (!verifier) {
+        const reply = await ask();
+        const { height = null, time } = reply.as_of ?? reply.decision ?? reply;
+        return { proof: 'unchecked', reason: 'no-verifier', value: reply, height, time_ms: msOf(time), reply };
       }
-      const answer = this.verifier.call(operation, request);
+      const { reply, answer } = await atOneHeight(async () => {
+        const reply = await ask();
+        // The loop terminates, because each round adds proven lists of one state.
+        for (;;) {
+          const answer = verifier.call(operation, { question, whole, reply });
+          if (!answer.ok || !answer.value.missing) return { reply, answer };
+          reply.proof.lists.push(...(await fetchLists(this.#api, verifier, answer.value, signal)));
+        }
+      });
       // Another tab may have verified a later epoch meanwhile.
-      if (!this.#remember(this.verifier).ok) continue;
-      if (answer.ok) return reason ? { ...answer.value, proof: 'unchecked', reason } : { ...answer.value, proof: 'verified' };
-      const refused = answer.needs_epoch ? await this.#follow(this.verifier) : null;
-      if (refused || epoch === this.#epoch) return { proof: 'failed', failure: refused ?? answer.failure };
+      if (!this.#remember(verifier).ok) continue;
+      if (answer.ok) return reason ? { ...answer.value, reply, proof: 'unchecked', reason } : { ...answer.value, reply, proof: 'verified' };
+      const refused = answer.needs_epoch ? await this.#follow(verifier) : null;
+      if (refused || epoch === this.#epoch) return { proof: 'failed', failure: refused ?? answer.failure, reply };
     }
   }
 
@@ -154,15 +171,7 @@ export class Chain {
 
   /** Returns the name that the node gives itself. A request is needed only if no page has asked for the validators. */
   async nodeName() {
-    if (this.#node === undefined) await this.#askValidators();
-    return this.#node;
-  }
-
-  /** @param {AbortSignal} [signal] */
-  async #askValidators(signal) {
-    const reply = await this.#api.json('/v1/validators', {}, signal);
-    this.#node = typeof reply.node === 'string' ? reply.node : null;
-    return reply;
+    return (this.#node ??= String((await this.#api.json('/v1/validators')).node));
   }
 
   /**
@@ -171,19 +180,21 @@ export class Chain {
    * @returns {Promise<Result<Validators>>}
    */
   async validators(signal) {
-    /** @type {any} */
-    let reply;
-    const ask = async () => ({ reply: (reply = await this.#askValidators(signal)), now_ms: Date.now() });
-    const result = await this.#prove('validators', ask, () => ({ ...reply.as_of, value: reportedValidators(reply) }));
+    const result = await this.#prove('ListValidators', '/v1/validators', {}, signal);
     if (result.proof === 'failed') return result;
-    result.value.node = this.#node;
-    const isOld = result.value.newest_age_ms > HEARTBEAT_AGE_MS;
-    if (isOld) result.value.present = null;
-    for (const validator of result.value.validators) {
-      if (isOld) validator.present = null;
-      validator.link = reply.validators.find((/** @type {any} */ one) => one.name === validator.name)?.link ?? null;
+    this.#node = String(result.value.node);
+    const checked = this.verifier?.call('presence', { reply: result.reply, now_ms: Date.now() });
+    if (checked && !checked.ok) return { proof: 'failed', failure: checked.failure };
+
+    const { newest_age_ms = null, validators: beats = [] } = checked?.value.value ?? {};
+    /** @type {Validators['validators']} */
+    const validators = result.value.validators;
+    for (const [index, one] of validators.entries()) {
+      Object.assign(one, beats[index] ?? { present: one.link ? one.link.state !== 'missing' : null, heartbeat: null, failure: null });
+      if (newest_age_ms > HEARTBEAT_AGE_MS) one.present = null;
     }
-    return result;
+    const present = validators.some((one) => one.present !== null) ? validators.filter((one) => one.present).length : null;
+    return { ...result, value: { ...result.value, present, newest_age_ms } };
   }
 
   /**
@@ -191,25 +202,22 @@ export class Chain {
    * @param {AbortSignal} [signal]
    * @returns {Promise<Result<Epoch[]>>}
    */
-  epochs(signal) {
-    const ask = async () => ({ reply: await this.#askValidators(signal) });
-    return this.#prove('epochs', ask, ({ reply }) => ({ ...reply.as_of, value: reportedEpochs(reply) }));
+  async epochs(signal) {
+    const result = await this.#prove('epochs', '/v1/validators', {}, signal);
+    if (this.verifier || result.proof === 'failed') return result;
+    const { epoch, quorum, validators } = /** @type {Validators} */ (result.value);
+    const unknown = { protocol: null, from_height: null, joined: [], left: [], new_keys: [] };
+    return { ...result, value: [{ epoch, quorum, validators: validators.map(({ name }) => name), ...unknown }] };
   }
 
   /**
    * @param {number} height 0 means the newest certified block.
-   * @param {{from?: number, items?: number}} [range] The items to list.
+   * @param {{page_token?: string, page_size?: number}} [range] The items to list.
    * @param {AbortSignal} [signal]
-   * @returns {Promise<Result<Block>>}
+   * @returns {Promise<Result<Height>>}
    */
-  async block(height, range = {}, signal) {
-    /** @type {any} */
-    let reply;
-    const ask = async () => ({ height, reply: (reply = await this.#api.json(`/v1/blocks/${height || 'newest'}`, range, signal)) });
-    const reported = () => ({ ...reply.decision, value: { decision: reply.decision, header: null } });
-    const result = await this.#prove('block', ask, reported);
-    if (result.proof !== 'failed') result.value.items = Array.isArray(reply.items) ? reply.items : [];
-    return result;
+  block(height, range = {}, signal) {
+    return this.#prove('GetHeight', `/v1/blocks/${height || 'newest'}`, { named: { height }, query: range }, signal);
   }
 
   /**
@@ -219,16 +227,12 @@ export class Chain {
    * @returns {Promise<ItemResult>}
    */
   async event(id, signal) {
-    /** @type {any} */
-    let reply;
-    const ask = async () => {
-      reply = await this.#api.json(`/v1/events/${encodeURIComponent(id)}`, { receipt: true, records: true }, signal);
-      const path = `/v1/blocks/${Number(reply.height)}`;
-      return { id, reply, block: this.verifier && (await this.#api.json(path, { items: 0 }, signal).catch(optional)) };
-    };
-    const result = await this.#prove('item', ask, () => ({ height: reply.height, value: reportedItem(reply) }));
-    if (result.proof !== 'failed' && result.value.event) {
-      result.value.producer_name = await this.name(result.value.event.producer, signal);
+    let result = await this.#prove('GetEvent', `/v1/events/${encodeURIComponent(id)}`, { named: { id }, query: { records: true } }, signal);
+    const { reply } = result;
+    if (result.proof !== 'failed') {
+      const block = await this.block(Number(result.value.height), { page_size: 0 }, signal).catch(optional);
+      if (block?.proof === 'failed') result = block;
+      else result.value.header = block?.value.header;
     }
     // The lookup may have shown a later epoch, so the report comes after it.
     const receipt = receiptOf(reply);
@@ -240,14 +244,13 @@ export class Chain {
   }
 
   /**
-   * Returns an item with one request, without its records and names.
+   * Returns an item with one request, without its records.
    * @param {string} id
    * @param {AbortSignal} [signal]
    * @returns {Promise<Result<ItemDetails>>}
    */
   item(id, signal) {
-    const ask = async () => ({ id, reply: await this.#api.json(`/v1/events/${encodeURIComponent(id)}`, { receipt: Boolean(this.verifier) }, signal) });
-    return this.#prove('item', ask, ({ reply }) => ({ value: reply }));
+    return this.#prove('GetEvent', `/v1/events/${encodeURIComponent(id)}`, { named: { id } }, signal);
   }
 
   /**
@@ -268,51 +271,31 @@ export class Chain {
    * @param {string} value
    * @param {string|null} [tenant] Without a tenant, the function shows the highest score that the client may read.
    * @param {AbortSignal} [signal]
-   * @returns {Promise<Result<Subject>>}
+   * @returns {Promise<Result<Explained>>}
    */
   async subject(kind, value, tenant = null, signal) {
     const result = await this.score(kind, value, tenant, signal);
     if (result.proof === 'failed') return result;
-    const { findings, rules, effective, switches } = result.value;
-    const cited = [...new Set([effective, ...rules].flatMap((rule) => rule?.rests_on ?? []))].slice(0, LOOKUPS_MAX);
-    const unlisted = { at_ms: null, producer: null, tenant: null, current_bp: null, verdict: /** @type {const} */ ('none'), counted: null };
-    const evidence = cited.map((event) => findings.find((one) => one.event === event) ?? { event, ...unlisted });
+    const { scores, rule, other_rules } = result.value;
+    /** @type {Finding[]} */
+    const findings = scores[0]?.findings.toSorted((a, b) => Number(b.counted) - Number(a.counted)) ?? [];
+    const cited = [...new Set([rule, ...other_rules].flatMap((one) => one?.rests_on ?? []))].slice(0, LOOKUPS_MAX);
+    const evidence = cited.map((event) => findings.find((one) => one.event === event) ?? { event });
     // The lookups go to the events behind the rules, and then to the findings that count.
-    findings.sort((a, b) => Number(b.counted) - Number(a.counted));
-    const all = [...new Set([...evidence, ...findings])];
-    for (const finding of all.slice(0, LOOKUPS_MAX)) Object.assign(finding, await this.#finding(finding.event, signal));
-    const names = await this.names(all.flatMap((finding) => finding.producer ?? []), signal);
-    for (const finding of all) finding.producer_name = names.get(finding.producer ?? '') ?? null;
-    await this.#nameOperators(rules, switches, signal);
-    result.value.evidence = evidence;
-    return result;
+    for (const finding of [...new Set([...evidence, ...findings])].slice(0, LOOKUPS_MAX)) Object.assign(finding, await this.#finding(finding.event, signal));
+    return { ...result, value: { ...result.value, findings, evidence } };
   }
 
   /**
-   * Returns a subject without the names, titles and `evidence` that need further requests.
+   * Returns a subject without the titles and `evidence` that need further requests.
    * @param {string} kind
    * @param {string} value
    * @param {string|null} tenant
    * @param {AbortSignal} [signal]
    * @returns {Promise<Result<Subject>>}
    */
-  async score(kind, value, tenant, signal) {
-    /** @type {any} */
-    let score;
-    const ask = async () => {
-      score = await this.#api.json(`/v1/state/${encodeURIComponent(kind)}/${encodeURIComponent(value)}`, { proof: true, tenant }, signal);
-      const height = score.as_of?.height;
-      const [parameters, lists] = await Promise.all([
-        this.#api.json('/v1/state/parameters', { proof: true, height }, signal),
-        this.verifier
-          ? fetchLists(this.#api, this.verifier, { rules: true, tenant, height }, signal)
-          : this.#api.json('/v1/rules', { kind, value, height }, signal),
-      ]);
-      return { kind, value, tenant, scope: tenant, score, parameters, lists };
-    };
-    const result = await atOneHeight(() => this.#prove('subject', ask, (request) => ({ ...score.as_of, value: reportedSubject(request) })));
-    if (result.proof !== 'failed') result.value.tenants = score.tenants ?? [];
-    return result;
+  score(kind, value, tenant, signal) {
+    return this.#prove('GetSubject', `/v1/subjects/${encodeURIComponent(value)}`, { named: { subject: value }, query: { kind, tenant, curve: true } }, signal);
   }
 
   /**
@@ -320,54 +303,18 @@ export class Chain {
    * @param {AbortSignal} [signal]
    * @returns {Promise<Result<RuleList>>}
    */
-  async rules(signal) {
-    const ask = async () => ({
-      lists: await (this.verifier ? fetchLists(this.#api, this.verifier, { rules: true }, signal) : this.#api.json('/v1/rules', {}, signal)),
-    });
-    const result = await atOneHeight(() => this.#prove('rules', ask, ({ lists }) => ({ ...lists.as_of, value: reportedRuleList(lists) })));
-    if (result.proof !== 'failed') await this.#nameOperators(result.value.rules, result.value.switches, signal);
-    return result;
+  rules(signal) {
+    return this.#prove('ListRules', '/v1/rules', { query: { newest: true, page_size: RULES_MAX } }, signal);
   }
 
   /**
-   * Returns the agents of the client's tenants, all at one height. The result is null without a verifier.
+   * Returns the agents of the client's tenants, all at one height. With a subject, each bound agent has its coverage.
    * @param {AbortSignal} [signal]
-   * @returns {Promise<Result<Fleet>|null>}
+   * @param {{kind?: string, subject?: string, tenant?: string|null}} [question]
+   * @returns {Promise<Result<AgentList>>}
    */
-  agents(signal) {
-    return this.#proveAgents('agents', {}, signal);
-  }
-
-  /**
-   * Returns the agents that a rule about a subject binds, with their states. The result is null without a verifier.
-   * @param {{kind: string, value: string, tenant: string|null}} question
-   * @param {AbortSignal} [signal]
-   * @returns {Promise<Result<Coverage>|null>}
-   */
-  async coverage(question, signal) {
-    const result = await this.#proveAgents('coverage', question, signal);
-    if (result && result.proof !== 'failed') await this.#nameOperators([], result.value.switches, signal);
-    return result;
-  }
-
-  /** @param {'agents'|'coverage'} operation @param {{tenant?: string|null}} question @param {AbortSignal} [signal] */
-  async #proveAgents(operation, question, signal) {
-    const { verifier } = this;
-    if (!verifier) return null;
-    const wanted = { agents: true, rules: operation === 'coverage', tenant: question.tenant };
-    const ask = async () => ({ ...question, lists: await fetchLists(this.#api, verifier, wanted, signal) });
-    return atOneHeight(() => this.#prove(operation, ask, () => ({ value: null })));
-  }
-
-  /**
-   * @param {Rule[]} others
-   * @param {RuleList['switches']} switches
-   * @param {AbortSignal} [signal]
-   */
-  async #nameOperators(others, switches, signal) {
-    const rules = [...switches.first.map(({ rule }) => rule), ...others];
-    const names = await this.names(rules.flatMap((rule) => rule.by ?? []), signal);
-    for (const rule of rules) rule.by_name = names.get(rule.by ?? '') ?? null;
+  agents(signal, question = {}) {
+    return this.#prove('ListAgents', '/v1/agents', { query: question, whole: true }, signal);
   }
 
   /**
@@ -388,10 +335,10 @@ export class Chain {
    * @param {AbortSignal} [signal]
    * @returns {Promise<Lookup>}
    */
-  name(kid, signal) {
+  async name(kid, signal) {
     const path = `/v1/state/key/${encodeURIComponent(kid)}`;
-    const ask = async () => ({ kid, reply: await this.#api.json(path, { proof: true }, signal) });
-    return this.#cached(path, () => this.#prove('key', ask, ({ reply }) => ({ value: reply.content?.subject ?? null })));
+    const found = await this.#cached(path, () => this.#prove('GetRow', path, { named: { kind: 'key', value: kid } }, signal));
+    return found?.code ? found : (found?.registration?.owner ?? null);
   }
 
   /**
@@ -403,9 +350,9 @@ export class Chain {
     const found = await this.#cached(`event ${id}`, async () => {
       const result = await this.item(id, signal);
       if (result.proof === 'failed') return result;
-      const { event, time_ms } = result.value;
+      const { event, time, producer_name } = result.value;
       const facts = event && { type: event.type, title: event.title, severity_id: event.severity_id, producer: event.producer, tenant: event.tenant };
-      return { ...result, value: { ...facts, decided_ms: time_ms } };
+      return { ...result, value: { ...facts, producer_name, decided_at: time } };
     });
     return found?.code ? { type: found } : found;
   }
@@ -426,23 +373,10 @@ export class Chain {
   }
 }
 
-/**
- * @template T
- * @param {(request: any) => T} reported
- * @param {any} request
- */
-function readReported(reported, request) {
-  try {
-    return reported(request);
-  } catch (error) {
-    throw invalidReply(String(error));
-  }
-}
-
 /** @param {any} reply */
 function receiptOf(reply) {
   try {
-    return typeof reply?.receipt === 'string' ? bytesFromBase64(reply.receipt) : null;
+    return typeof reply?.proof?.receipt === 'string' ? bytesFromBase64(reply.proof.receipt) : null;
   } catch {
     return null;
   }

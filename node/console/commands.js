@@ -4,7 +4,7 @@
 import { parseHash } from './format.js';
 import { command, note } from './parts.js';
 
-/** @import { Rule } from './types.js' */
+/** @import { Rule } from 'answers' */
 
 /** The commands of `node/server/src/health`. Its tests compare them with this list. */
 const TEMPLATES = [

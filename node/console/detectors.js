@@ -2,21 +2,21 @@
 
 import { partialNote, reportedList } from './badges.js';
 import { clipped, h } from './dom.js';
-import { HOUR_MS, clock, duration, number, percent, plural, relative } from './format.js';
+import { HOUR_MS, clock, duration, msOf, number, percent, plural, relative } from './format.js';
 import { card, lead, note, nowrap, table, toned } from './parts.js';
 import { rangeLinks, timeRange } from './range.js';
-import { eventLink, href } from './routes.js';
+import { href } from './routes.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Range } from './range.js' */
-/** @import { ListedEvent, Producer, Producers, Search, Top } from './types.js' */
+/** @import { Detector, DetectorList, EventList } from 'answers' */
 /** @import { View } from './view.js' */
-/** @typedef {Producer & {events: number | null, last?: ListedEvent | null}} Entry `last` is null if the node keeps no event. */
+/** @typedef {Detector & Detector['activity'] & {last?: string | null}} Entry `last` is the time of the last event, or null if the node keeps no event. */
 
 /** The page looks up the last event of at most 16 silent keys, because each one costs a search. */
 const LOOKUPS_MAX = 16;
-/** A count has at most 1,000 groups. */
-const GROUPS_MAX = 1000;
+/** A page has at most 1,000 keys. */
+const KEYS_MAX = 1000;
 const COLUMNS = ['Name', 'Tenant', 'State', 'Last event', 'Events', 'Per hour', 'Verdicts', 'Conduct', 'Quota'];
 
 /** @param {Entry} entry */
@@ -26,8 +26,8 @@ function needsAttention({ quarantined, events, privileged }) {
 
 /** @param {Entry} entry @returns {Content} */
 function lastEvent({ last }) {
-  if (!last?.id) return last === null ? 'never, or pruned' : 'unknown';
-  return [eventLink(last.id, nowrap(relative(last.time_ms))), note(nowrap(clock(last.time_ms)))];
+  if (!last) return last === null ? 'never, or pruned' : 'unknown';
+  return [nowrap(relative(last)), note(nowrap(clock(last)))];
 }
 
 /** @param {Entry} entry @param {Range} range @param {number} hours @returns {Content[]} */
@@ -63,29 +63,25 @@ export function detectorsPage(view) {
     const range = timeRange(route.query);
     if (!range) return view.show(lead('The time range is invalid.', h('p', {}, h('a', { href: '#/detectors' }, 'Show the last 24 h'))));
     const filter = { since: range.since, until: route.query.get('until') && range.until, tenant: route.query.get('tenant') };
-    /** @type {[Producers, Top]} */
-    const [list, top] = [await api.json('/v1/producers', filter, signal), await api.json('/v1/top/producers', { ...filter, limit: GROUPS_MAX }, signal)];
-    const groups = new Map(top.groups.map((group) => [group.key, group]));
+    /** @type {DetectorList} */
+    const list = await api.json('/v1/detectors', { ...filter, page_size: KEYS_MAX }, signal);
     /** @type {Entry[]} */
-    const entries = list.producers.map((producer) => {
-      const group = groups.get(producer.id);
-      return { ...producer, events: group?.events ?? (groups.size < GROUPS_MAX ? 0 : null), last: group?.newest ?? undefined };
-    });
+    const entries = list.detectors.filter(({ ended }) => !ended).map((key) => ({ ...key, ...key.activity, last: key.activity.last_event_at ?? undefined }));
     entries.sort((a, b) => Number(needsAttention(b)) - Number(needsAttention(a)) || Number(b.events) - Number(a.events));
     for (const entry of entries.filter(({ last }) => !last).slice(0, LOOKUPS_MAX)) {
-      /** @type {Search} */
-      const { events, next } = await api.json('/v1/events', { tenant: entry.tenant, producer: entry.id, limit: 1 }, signal);
-      entry.last = events[0] ?? (next ? undefined : null);
+      /** @type {EventList} */
+      const { events, next_page_token: next } = await api.json('/v1/events', { tenant: entry.tenant, producer: entry.id, page_size: 1 }, signal);
+      entry.last = events[0]?.time ?? (next ? undefined : null);
     }
-    const hours = Math.max(range.until - Math.max(range.since, top.complete_since_ms ?? 0), 1000) / HOUR_MS;
+    const hours = Math.max(range.until - Math.max(range.since, msOf(list.as_of.complete_since ?? 0)), 1000) / HOUR_MS;
     const tableOf = (/** @type {Entry[]} */ rows, /** @type {string[]} */ columns) =>
       table(columns, rows.map((entry) => cells(entry, range, hours).slice(0, columns.length)));
     const [detectors, people] = [entries.filter((one) => !one.privileged), entries.filter((one) => one.privileged)];
     view.show(
       lead(conclusion(detectors, range),
         h('p', {}, `The page counts the events and verdicts ${range.label}. Conduct falls with each wrong finding, and scales the weight of later findings.`),
-        partialNote(top),
-        list.next && note(toned('warning', `The list has only ${plural(entries.length, 'key')}.`), ' ', h('code', {}, 'cybermesh producer list --all'), ' lists all.'),
+        partialNote(list),
+        list.next_page_token && note(toned('warning', `The list has only ${plural(entries.length, 'key')}.`), ' ', h('code', {}, 'cybermesh producer list --all'), ' lists all.'),
         !list.verdicts_complete && note(toned('warning', 'Only the newest 200 verdicts are counted. Choose a shorter range.')),
         reportedList([h('code', {}, 'cybermesh producer list'), ' proves keys, conduct and quotas.'])),
       rangeLinks(route, range),

@@ -13,7 +13,8 @@ import { refusalAsValue } from './view.js';
 
 /** @import { Chain } from './chain.js' */
 /** @import { Content } from './dom.js' */
-/** @import { ChainEvent, ItemDetails, ItemResult, Kafka, OutboundRecord, ReceiptReport, Result, Subject } from './types.js' */
+/** @import { Event, Record, Subject } from 'answers' */
+/** @import { ItemDetails, ItemResult, Kafka, ReceiptReport, Result } from './types.js' */
 /** @import { View } from './view.js' */
 
 /** The page shows the first 4,096 characters of a payload. The receipt has all of it. */
@@ -22,29 +23,28 @@ const PAYLOAD_CHARS_MAX = 4096;
 const STREAMS = new Map([[2 ** 32 - 1, 'the stream for benchmarks'], [2 ** 32 - 2, 'the stream for requests of operators']]);
 
 /** @param {ItemDetails} item @returns {Content} */
-function conclusion({ kind, event, outcome }) {
+function conclusion({ kind, event, details, outcome }) {
   const code = outcomeName(outcome);
   if (!event) return `This ${kind} item ended as ${code}.`;
   if (code === 'agent.applied') {
-    const deed = event.enforcement ? `acknowledged the rules of height ${number(event.enforcement.height)}` : 'enrolled';
+    const deed = details?.acknowledgement ? `acknowledged the rules of height ${number(details.acknowledgement.height)}` : 'enrolled';
     return ['Agent ', quoted(event.entity_value), ` ${deed}.`];
   }
   const name = [quoted(event.title || event.type), event.entity_value && [' about ', quoted(`${event.entity_kind} ${event.entity_value}`)]].flat();
-  if (outcome.class === 'author') return ['One copy of ', name, ` was rejected: ${code}.`];
-  if (outcome.applied === undefined) return [name, ` ended as ${code}.`];
+  if (!outcome.is_final) return ['One copy of ', name, ` was rejected: ${code}.`];
   return [name, outcome.applied ? ' was applied.' : ` was rejected: ${code}.`];
 }
 
 /** @param {ItemDetails} item */
 function outcomeStep({ outcome, records }) {
-  const rejected = outcome.applied === false;
-  const rejection = outcome.class === 'author' ? 'This copy was rejected' : 'Rejected';
-  return stepItem(rejected ? 'failed' : null, rejected ? rejection : outcome.applied ? 'Applied' : 'Executed',
+  const rejected = !outcome.applied;
+  const rejection = !outcome.is_final ? 'This copy was rejected' : 'Rejected';
+  return stepItem(rejected ? 'failed' : null, rejected ? rejection : 'Applied',
     h('p', {}, h('code', {}, outcomeName(outcome)), ': ', sentence(outcome.meaning ?? ''), rejected && outcome.remedy && ` ${outcome.remedy}`),
     records.map(effect));
 }
 
-/** @param {OutboundRecord} record */
+/** @param {Record} record */
 function effect({ score, rule, message }) {
   if (message) return h('p', {}, 'Denied by ', isolated(message));
   if (score) return h('p', {}, 'The block published the score of ', subjectLink(score.kind, score.value, score.scope), `: ${percent(score.score_bp)}.`);
@@ -55,7 +55,7 @@ function effect({ score, rule, message }) {
     rule.origin === 'policy' && !rule.lifted && [' The cause is ', isolated(rule.reason), '.']);
 }
 
-/** @param {OutboundRecord[]} records @param {Kafka | ApiError} kafka */
+/** @param {Record[]} records @param {Kafka | ApiError} kafka */
 function kafkaStep(records, kafka) {
   const known = kafka instanceof ApiError ? null : kafka;
   if (known && !known.enabled) return stepItem('neutral', 'Not written to Kafka', h('p', {}, 'This node has no Kafka. Its streams carry the records.'));
@@ -76,17 +76,17 @@ function kafkaStep(records, kafka) {
 
 /** The chain records a time only for the first two steps. @param {ItemDetails} item @param {ReceiptReport | null} report @param {Kafka | ApiError} kafka */
 function timeline(item, report, kafka) {
-  const { event } = item;
-  const time = (/** @type {number} */ ms, /** @type {string} */ source) => h('p', { class: 'muted' }, h('span', { class: 'mono' }, clock(ms, 'ms')), `, ${source}`);
+  const { event, details, header } = item;
+  const time = (/** @type {string} */ at, /** @type {string} */ source) => h('p', { class: 'muted' }, h('span', { class: 'mono' }, clock(at, 'ms')), `, ${source}`);
   const signers = report?.ok ? report.signers.filter((one) => one.signed).map((one) => one.name) : [];
-  const signer = item.outcome.code !== 'agent.applied' ? 'producer' : event?.enforcement ? 'agent with the key' : 'ticket';
+  const signer = item.outcome.code !== 'agent.applied' ? 'producer' : details?.acknowledgement ? 'agent with the key' : 'ticket';
   return h('ol', { class: 'steps numbered' },
     event && stepItem(null, [`Signed by the ${signer} `, lookedUp(item.producer_name || short(event.producer))],
-      event.algorithms && h('p', {}, `The event is signed with ${listed(event.algorithms)}.`),
-      time(event.created_at_ms, `by the clock of the ${signer === 'producer' ? signer : 'host'}`)),
+      details && h('p', {}, `The event is signed with ${listed(details.algorithms)}.`),
+      time(event.created_at, `by the clock of the ${signer === 'producer' ? signer : 'host'}`)),
     stepItem(null, ['Ordered in ', blockLink(item.height, `block ${number(item.height)}`)],
-      h('p', {}, item.author && `${item.author} put the ${event ? 'event' : 'item'} into a batch. `, item.proposer && `${item.proposer} proposed the block in view ${number(item.view)}.`),
-      item.time_ms !== null && time(item.time_ms, 'the time of the block')),
+      h('p', {}, item.author && `${item.author} put the ${event ? 'event' : 'item'} into a batch. `, header && `${header.proposer} proposed the block in view ${number(header.view)}.`),
+      time(item.time, 'the time of the block')),
     outcomeStep(item),
     report?.ok
       ? stepItem(null, `Certified by ${signers.length} of ${plural(report.signers.length, 'validator')}`, h('p', {}, `${listed(signers)} signed the decision.`))
@@ -94,34 +94,30 @@ function timeline(item, report, kafka) {
     kafkaStep(item.records, kafka));
 }
 
-/** Says what a finding does now. The records of its block show only the changes at that time. @param {ChainEvent} event @param {Result<Subject> | ApiError} result */
+/** Says what a finding does now. The records of its block show only the changes at that time. @param {Event} event @param {Result<Subject> | ApiError} result */
 function effectCard({ id, tenant }, result) {
   if (result instanceof ApiError) return null;
   if (result.proof === 'failed') return card('Effect', failedProof(result.failure));
-  const { kind, value, findings, rules, score_bp } = result.value;
+  const { kind, value, scores, rule: winner, other_rules } = result.value;
+  const { findings = [], score_bp = 0, tenant: scope = tenant } = scores[0] ?? {};
+  const rules = winner ? [winner, ...other_rules] : other_rules;
   const finding = findings.find(({ event }) => event === id);
   const citing = rules.filter(({ rests_on }) => rests_on.includes(id));
-  const score = [`the score of ${percent(score_bp)} for `, subjectLink(kind, value, result.value.shared ? null : tenant), '. '];
+  const score = [`the score of ${percent(score_bp)} for `, subjectLink(kind, value, scope === '*' ? null : tenant), '. '];
   const share = finding?.counted ? `This finding weighs ${percent(finding.current_bp)} in ` : 'This event does not count in ';
   return card('Effect',
-    h('p', {}, score_bp !== null && [share, score], citing.length === 0 && 'No rule in force cites this event.'),
-    citing.map((rule) => h('p', {}, `The ${rule.action} rule for ${scopeName(rule.scope)} rests on this event, and ends at ${clock(rule.expires_at_ms, 'minutes')}.`)),
+    h('p', {}, share, score, citing.length === 0 && 'No rule in force cites this event.'),
+    citing.map((rule) => h('p', {}, `The ${rule.action} rule for ${scopeName(rule.scope)} rests on this event, and ends at ${clock(rule.expires_at, 'minutes')}.`)),
     proven(result),
-    finding?.verdict === 'none' && [note('If the finding is wrong, mark it as a false positive:'), falsePositiveCommand(id)]);
+    finding && !finding.verdict && [note('If the finding is wrong, mark it as a false positive:'), falsePositiveCommand(id)]);
 }
 
-/** Reads the score that an event's findings go to. @param {Chain} chain @param {ChainEvent} event @param {AbortSignal} signal */
-async function scoreOf(chain, { entity_kind, entity_value, tenant }, signal) {
-  const own = await chain.score(entity_kind, entity_value, tenant, signal);
-  return own.proof !== 'failed' && own.value.shared ? chain.score(entity_kind, entity_value, null, signal) : own;
-}
-
-/** @param {ChainEvent} event */
-function content(event) {
+/** @param {Event} event @param {ItemDetails['details']} details */
+function content(event, details) {
   const text = (/** @type {string | null | undefined} */ value) => (value ? isolated(value) : null);
-  const signed = event.enforcement;
-  const payload = event.payload_text?.slice(0, PAYLOAD_CHARS_MAX);
-  const size = event.payload_bytes ? `${plural(event.payload_bytes, 'byte')}${event.reader ? `, encrypted for ${event.reader}` : ''}` : null;
+  const signed = details?.acknowledgement;
+  const payload = details?.payload_text?.slice(0, PAYLOAD_CHARS_MAX);
+  const size = event.payload ? `${plural(atob(event.payload).length, 'byte')}${event.encryption ? `, encrypted for ${event.encryption.reader}` : ''}` : null;
   const lines = payload?.split('\n').map((line) => h('div', {}, isolated(line)));
   const labels = Object.entries(event.labels ?? {}).map(([name, value]) => h('div', {}, `${name}: `, isolated(value)));
   return card('Content', facts([
@@ -133,7 +129,7 @@ function content(event) {
     ['Enforced height', signed && number(signed.height)],
     ['Outputs', signed && isolated(signed.outputs.join(', ') || 'none')],
     ['Failures', signed && (failures(signed) || 'none')],
-    ['Paused until', signed?.paused_until_ms ? clock(signed.paused_until_ms) : null],
+    ['Paused until', signed?.paused_until ? clock(signed.paused_until) : null],
     ['Severity', !signed && severity(event.severity_id)],
     ['Confidence', !signed && percent(event.confidence_bp)],
     ['Tenant', text(event.tenant)],
@@ -141,17 +137,17 @@ function content(event) {
     ['Producer key', h('code', {}, event.producer)],
     ['Position', [`number ${event.seq} in ${STREAMS.get(event.stream) ?? `stream ${event.stream}`}`, note('A key numbers its events in streams, so that a gap shows a lost event.')]],
     ['Resource', text(event.resource)],
-    ['User', text(event.user)],
-    ['Tenant user', text(event.tenant_user)],
-    ['Device', text(event.device)],
+    ['User', text(event.trace.user)],
+    ['Tenant user', text(event.trace.tenant_user)],
+    ['Device', text(event.trace.device)],
     ['Device id', text(event.device_id)],
-    ['Trace', text(event.traceparent)],
+    ['Trace', text(event.trace.traceparent)],
     ['TLP', text(event.tlp)],
     ['Clearance', event.clearance || null],
     ['Layer', event.layer || null],
-    ['Custody', event.custody?.length ? event.custody.map((one) => h('p', {}, `${clock(one.at_ms)}, key ${short(one.kid)}: `, isolated(one.note))) : null],
+    ['Custody', details?.custody.length ? details.custody.map((one) => h('p', {}, `${clock(one.at)}, key ${short(one.key)}: `, isolated(one.note))) : null],
     ['Media type', text(event.content_type)],
-    ['Payload', size && [size, payload !== event.payload_text && payload && ', shortened here', lines && h('div', { class: 'mono payload' }, lines)]],
+    ['Payload', size && [size, payload !== details?.payload_text && payload && ', shortened here', lines && h('div', { class: 'mono payload' }, lines)]],
   ]));
 }
 
@@ -226,10 +222,10 @@ export function eventPage(view) {
     const { event, outcome } = result.value;
     const hasScore = event && outcome.code === 'event.applied' && KINDS.includes(event.entity_kind);
     view.show(
-      lead(conclusion(result.value), outcome.class === 'author' && h('p', {}, COPY_REJECTED), idLine),
-      hasScore && effectCard(event, await scoreOf(chain, event, view.signal).catch(refusalAsValue)),
+      lead(conclusion(result.value), !outcome.is_final && h('p', {}, COPY_REJECTED), idLine),
+      hasScore && effectCard(event, await chain.score(event.entity_kind, event.entity_value, event.tenant, view.signal).catch(refusalAsValue)),
       h('div', { class: 'columns' },
-        h('div', { class: 'stack' }, card('Timeline', timeline(result.value, result.report, kafka)), event && content(event)),
+        h('div', { class: 'stack' }, card('Timeline', timeline(result.value, result.report, kafka)), event && content(event, result.value.details)),
         proof));
   });
 }

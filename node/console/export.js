@@ -4,7 +4,8 @@ import { outcomeName } from './badges.js';
 import { h, printable } from './dom.js';
 import { clock, plural, severityName } from './format.js';
 
-/** @import { ListedEvent, Query, Search } from './types.js' */
+/** @import { EventList } from 'answers' */
+/** @import { ListedEvent, Query } from './types.js' */
 /** @import { View } from './view.js' */
 
 /** The browser keeps a whole file in memory, so an export ends after 10,000 events. */
@@ -14,9 +15,9 @@ const PAGES_MAX = 100;
 const COLUMNS = ['time', 'producer', 'subject', 'severity', 'title', 'outcome', 'case', 'event', 'tenant', 'type', 'resource', 'labels', 'height'];
 
 /** @param {ListedEvent} listed */
-function values({ id, event, outcome, time_ms, height, producer_name }) {
+function values({ id, event, outcome, time, height, producer_name }) {
   return [
-    new Date(time_ms).toJSON(), producer_name, event && `${event.entity_kind} ${event.entity_value}`, event && severityName(event.severity_id),
+    time, producer_name, event && `${event.entity_kind} ${event.entity_value}`, event && severityName(event.severity_id),
     event?.title || event?.type, outcomeName(outcome), event?.correlation_id, id, event?.tenant, event?.type, event?.resource, event?.labels, height,
   ].map((value) => value ?? null);
 }
@@ -39,18 +40,18 @@ function jsonLine(row) {
  */
 export async function exportEvents({ api, signal }, filter, format) {
   const rows = [];
-  /** @type {Search | undefined} */
+  /** @type {EventList | undefined} */
   let page;
   let completeSince = null;
-  for (let pages = 0; pages < PAGES_MAX && rows.length < EVENTS_MAX && page?.next !== null; pages++) {
-    page = /** @type {Search} */ (await api.json('/v1/events', { ...filter, from: page?.next, limit: Math.min(1000, EVENTS_MAX - rows.length) }, signal));
+  for (let pages = 0; pages < PAGES_MAX && rows.length < EVENTS_MAX && page?.next_page_token !== null; pages++) {
+    page = /** @type {EventList} */ (await api.json('/v1/events', { ...filter, page_token: page?.next_page_token, page_size: Math.min(1000, EVENTS_MAX - rows.length) }, signal));
     rows.push(...page.events.map(values));
-    completeSince = page.complete_since_ms ?? completeSince;
+    completeSince = page.as_of.complete_since ?? completeSince;
   }
   const lines = format === 'csv' ? [COLUMNS, ...rows.map((row) => row.map(csvCell))].map((cells) => `${cells.join(',')}\r\n`) : rows.map(jsonLine);
   const file = URL.createObjectURL(new Blob(lines, { type: 'application/octet-stream' }));
   signal.addEventListener('abort', () => URL.revokeObjectURL(file));
   h('a', { href: file, download: `events.${format}` }).click();
-  if (page?.next) return [`The file has only the newest ${plural(rows.length, 'event')}. `, h('code', {}, `cybermesh event list --all --output ${format}`), ' exports all.'];
+  if (page?.next_page_token) return [`The file has only the newest ${plural(rows.length, 'event')}. `, h('code', {}, `cybermesh event list --all --output ${format}`), ' exports all.'];
   return `The file has ${plural(rows.length, 'event')}, without proof.${completeSince === null ? '' : ` It is complete only since ${clock(completeSince)}.`}`;
 }

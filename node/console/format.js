@@ -39,17 +39,22 @@ export function duration(ms) {
   return `${number(Math.round(ms / DAY_MS))} days`;
 }
 
-/** Returns "in 41 min" or "2 s ago". @param {number} ms */
-export function relative(ms) {
-  const ahead = ms - Date.now();
+/** Returns the ms since 1970 of a time. A missing time is NaN. @param {Measured | string} time */
+export function msOf(time) {
+  return typeof time === 'string' ? Date.parse(time) : (time ?? NaN);
+}
+
+/** Returns "in 41 min" or "2 s ago". @param {number | string} time */
+export function relative(time) {
+  const ahead = msOf(time) - Date.now();
   if (Math.abs(ahead) < 1000) return 'just now';
   const span = duration(Math.round(Math.abs(ahead) / 1000) * 1000);
   return ahead > 0 ? `in ${span}` : `${span} ago`;
 }
 
-/** Returns "2027-01-31 14:02:10 UTC". @param {Measured} ms @param {'minutes' | 'seconds' | 'ms'} [precision] */
-export function clock(ms, precision = 'seconds') {
-  const [day, time] = (typeof ms === 'number' && new Date(ms).toJSON()?.split('T')) || [];
+/** Returns "2027-01-31 14:02:10 UTC". @param {Measured | string} at @param {'minutes' | 'seconds' | 'ms'} [precision] */
+export function clock(at, precision = 'seconds') {
+  const [day, time] = new Date(msOf(at)).toJSON()?.split('T') ?? [];
   return day && time ? `${day} ${time.slice(0, { minutes: 5, seconds: 8, ms: 12 }[precision])} UTC` : UNKNOWN;
 }
 

@@ -4,11 +4,11 @@ import { ApiError } from './api.js';
 import { actionCell, partialNote, reason, reportedList, scopeName } from './badges.js';
 import { approveCommand } from './commands.js';
 import { clipped, h, isolated } from './dom.js';
-import { clock } from './format.js';
+import { clock, msOf } from './format.js';
 import { card, note, nowrap, refusalBox, table } from './parts.js';
 import { eventLink, subjectLink, tenantOf } from './routes.js';
 
-/** @import { Rule, RuleChange, RuleHistory } from './types.js' */
+/** @import { Rule, RuleChange, RuleChangeList } from 'answers' */
 /** @typedef {Pick<Rule, 'kind' | 'value' | 'scope' | 'action' | 'origin'>} RuleKey */
 /** @typedef {{rule: RuleKey, from: number, to: number}} Period A time in which a rule stood without a gap. */
 
@@ -24,37 +24,37 @@ export function isSameRule(a, b) {
 export function periods(changes) {
   /** @type {Period[]} */
   const found = [];
-  for (const rule of changes.toReversed()) {
-    const open = found.findLast((period) => isSameRule(period.rule, rule) && period.to >= rule.time_ms);
-    if (open && rule.change === 'lifted') open.to = rule.time_ms;
-    if (rule.change !== 'made' && rule.change !== 'renewed') continue;
-    if (open) open.to = rule.expires_at_ms;
-    else found.push({ rule, from: rule.time_ms, to: rule.expires_at_ms });
+  for (const { rule, change, time } of changes.toReversed()) {
+    const open = found.findLast((period) => isSameRule(period.rule, rule) && period.to >= msOf(time));
+    if (open && change === 'lifted') open.to = msOf(time);
+    if (change !== 'made' && change !== 'renewed') continue;
+    if (open) open.to = msOf(rule.expires_at);
+    else found.push({ rule, from: msOf(time), to: msOf(rule.expires_at) });
   }
   return found;
 }
 
 /** Lists the proposals that no later change has ended, each with its command. @param {RuleChange[]} changes Newest first. */
 export function proposalsCard(changes) {
-  const isLast = (/** @type {RuleChange} */ proposal) => changes.find((one) => one.held && isSameRule(one, proposal)) === proposal;
+  const isLast = (/** @type {RuleChange} */ proposal) => changes.find((one) => one.held && isSameRule(one.rule, proposal.rule)) === proposal;
   const open = changes.filter((one) => one.change === 'proposed' && isLast(one)).slice(0, ROWS_MAX);
   return open.length > 0 && card('Waiting for approval',
     h('ul', { class: 'alerts' }, open.map((one) => h('li', {},
-      h('p', {}, actionCell(one), ' ', subjectLink(one.kind, one.value, tenantOf(one.scope), clipped), isolated(` for ${scopeName(one.scope)} (${one.held}): `), reason({ ...one, by: null })),
-      approveCommand(one, one.held)))),
+      h('p', {}, actionCell(one.rule), ' ', subjectLink(one.rule.kind, one.rule.value, tenantOf(one.rule.scope), clipped), isolated(` for ${scopeName(one.rule.scope)} (${one.held}): `), reason({ ...one.rule, by: null })),
+      approveCommand(one.rule, one.held)))),
     reportedList([h('code', {}, 'cybermesh rule list --proposed'), ' proves all proposals.']));
 }
 
-/** @param {RuleHistory | ApiError} history */
+/** @param {RuleChangeList | ApiError} history */
 export function historyCard(history) {
   if (history instanceof ApiError) return card('History', refusalBox(history));
-  const { changes, next } = history;
+  const { changes, next_page_token: next } = history;
   const rows = changes.slice(0, ROWS_MAX).map((one) => [
-    nowrap(clock(one.time_ms)),
+    nowrap(clock(one.time)),
     one.event ? eventLink(one.event, one.change) : one.change,
-    [actionCell(one), ' ', isolated(scopeName(one.scope)), one.kind === 'cidr' && note(isolated(one.value)), one.held && note(isolated(`proposal: ${one.held}`))],
-    isolated(one.by ?? (one.change === 'expired' ? '' : `the ${one.origin === 'requested' ? 'chain' : one.origin}`)),
-    reason({ ...one, by: null }),
+    [actionCell(one.rule), ' ', isolated(scopeName(one.rule.scope)), one.rule.kind === 'cidr' && note(isolated(one.rule.value)), one.held && note(isolated(`proposal: ${one.held}`))],
+    isolated(one.by ?? (one.change === 'expired' ? '' : `the ${one.rule.origin === 'requested' ? 'chain' : one.rule.origin}`)),
+    reason({ ...one.rule, by: null }),
   ]);
   return card('History',
     rows.length > 0 ? table(['Time', 'Change', 'Rule', 'By', 'Reason'], rows) : h('p', {}, 'The node knows no change of a rule for this subject.'),

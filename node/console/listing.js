@@ -2,7 +2,7 @@
 
 import { outcomeName, severity } from './badges.js';
 import { clipped, h } from './dom.js';
-import { clock, number, short } from './format.js';
+import { clock, msOf, number, short } from './format.js';
 import { note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 import { eventLink, href, subjectLink } from './routes.js';
@@ -19,7 +19,8 @@ const APPLIED = ['event.applied', 'agent.applied'];
  * @param {Map<string, Repeats>} rows @param {ListedEvent} item
  */
 export function foldInto(rows, item) {
-  const { id, event, outcome, time_ms } = item;
+  const { id, event, outcome } = item;
+  const time_ms = msOf(item.time);
   const key = JSON.stringify(event
     ? [event.producer, event.tenant, event.type, event.title, event.entity_kind, event.entity_value, event.severity_id, outcome.number]
     : [id, outcome.number]);
@@ -29,20 +30,20 @@ export function foldInto(rows, item) {
 }
 
 /** Links the count to a search that lists each event. @param {Repeats} repeats @returns {Content} */
-function countCell({ newest: { event, time_ms }, first_ms, count }) {
+function countCell({ newest: { event, time }, first_ms, count }) {
   if (count === 1 || !event) return null;
   const { producer, tenant, type, entity_kind: kind, entity_value: value } = event;
-  const each = href(['search'], { since: String(first_ms), until: String(time_ms + 1), tenant, producer, type, kind: value && kind, value, fold: 'no' });
+  const each = href(['search'], { since: String(first_ms), until: String(msOf(time) + 1), tenant, producer, type, kind: value && kind, value, fold: 'no' });
   return h('a', { href: each, title: `since ${clock(first_ms)}` }, nowrap(`${number(count)} times`));
 }
 
 /** @param {Repeats} repeats */
 export function eventRow(repeats) {
-  const { id, kind, event, outcome, time_ms, producer_name } = repeats.newest;
+  const { id, kind, event, outcome, time, producer_name } = repeats.newest;
   const name = clipped(event ? event.title || event.type : (kind ?? 'rejected event'));
   const ending = outcomeName(outcome);
   return tableRow(EVENT_COLUMNS, [
-    nowrap(clock(time_ms)),
+    nowrap(clock(time)),
     event?.severity_id ? severity(event.severity_id) : null,
     [
       id ? eventLink(id, name) : name,
@@ -61,6 +62,6 @@ export function eventsTable(events, { fold = true } = {}) {
   /** @type {Map<string, Repeats>} */
   const folded = new Map();
   if (fold) for (const event of events.toReversed()) foldInto(folded, event);
-  const rows = fold ? [...folded.values()].reverse() : events.map((newest) => ({ newest, first_ms: newest.time_ms, count: 1 }));
+  const rows = fold ? [...folded.values()].reverse() : events.map((newest) => ({ newest, first_ms: msOf(newest.time), count: 1 }));
   return h('div', { class: fold ? 'events' : 'events unfolded' }, tableAround(EVENT_COLUMNS, h('tbody', {}, rows.map(eventRow))));
 }

@@ -2,14 +2,15 @@
 
 import { reportedList } from './badges.js';
 import { h, patch, replace } from './dom.js';
-import { SEVERITIES, clock, number, plural } from './format.js';
+import { SEVERITIES, clock, msOf, number, plural } from './format.js';
 import { EVENT_COLUMNS, eventRow, foldInto } from './listing.js';
 import { lead, refusalBox, tableAround } from './parts.js';
 import { guessSubject, href } from './routes.js';
 import { refusalAsValue } from './view.js';
 
 /** @import { Repeats } from './listing.js' */
-/** @import { ListedEvent, Lookup, Status } from './types.js' */
+/** @import { Status } from 'answers' */
+/** @import { ListedEvent, Lookup } from './types.js' */
 /** @import { View } from './view.js' */
 
 /** The list keeps 200 rows and the names of 200 producers, so the page needs constant memory. */
@@ -82,7 +83,7 @@ class EventList {
     if (event.event) this.#lookUp(event.event.producer);
     this.#waiting += 1;
     this.#total += 1;
-    this.#since = Math.min(this.#since, event.time_ms);
+    this.#since = Math.min(this.#since, msOf(event.time));
     this.drawSoon();
   }
 

@@ -24,7 +24,8 @@ import { View } from './view.js';
 
 /** @import { ApiError } from './api.js' */
 /** @import { Chain } from './chain.js' */
-/** @import { Failure, Status, Trust } from './types.js' */
+/** @import { Status } from 'answers' */
+/** @import { Failure, Trust } from './types.js' */
 
 /** Each page with its tab in the navigation. @type {Map<string, [(view: View) => Promise<void>, string | null]>} */
 const PAGES = new Map([

@@ -15,7 +15,8 @@ import { refusalAsValue } from './view.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Range } from './range.js' */
-/** @import { Fleet, Result, RuleHistory, RuleList, Top } from './types.js' */
+/** @import { AgentList, Counts, RuleChangeList, RuleList } from 'answers' */
+/** @import { Result } from './types.js' */
 /** @import { View } from './view.js' */
 /** @typedef {Awaited<ReturnType<typeof readSecurity>>} Security */
 
@@ -33,14 +34,14 @@ async function readSecurity({ api, chain, route, signal }, asked) {
   // The node serves one search of a tenant at a time.
   const counts = async () => {
     let range = asked;
-    /** @type {Top | ApiError} */
+    /** @type {Counts | ApiError} */
     let events = await overTime('/v1/top/time', range);
     // The events of a new chain would fill only one bar of a day.
     if (route.query.size === 0 && !(events instanceof ApiError) && Number(events.groups[0]?.key) > range.until - HOUR_MS) {
       range = timeRange(route.query, '1h') ?? range;
       events = await overTime('/v1/top/time', range);
     }
-    /** @type {[Top | ApiError, Top | ApiError, Top | ApiError, RuleHistory | ApiError]} */
+    /** @type {[Counts | ApiError, Counts | ApiError, Counts | ApiError, RuleChangeList | ApiError]} */
     const [blocks, subjects, producers, history] = [
       await overTime('/v1/top/blocks', range),
       // Requests and verdicts of operators have no severity, and name no attacker. Users and hosts are often victims.
@@ -59,7 +60,7 @@ function valueOf(result) {
   return !result || result instanceof ApiError || result.proof === 'failed' ? null : result.value;
 }
 
-/** @param {Fleet} fleet */
+/** @param {AgentList} fleet */
 function silent({ agents }) {
   return agents.filter(({ reachability }) => reachability !== 'healthy');
 }
@@ -68,21 +69,21 @@ function silent({ agents }) {
 function conclusion(rules) {
   if (rules instanceof ApiError) return 'The rules in force are unknown.';
   if (rules.proof === 'failed') return failureSentence(rules.failure);
-  return `${rules.value.count === 0 ? 'No rule is' : plural(rules.value.count, 'rule is', 'rules are')} in force.`;
+  return `${rules.value.total === 0 ? 'No rule is' : plural(Number(rules.value.total), 'rule is', 'rules are')} in force.`;
 }
 
 /** @param {Security} security */
 function figures({ range, rules, fleet, events, blocks }) {
-  const count = (/** @type {Top | ApiError} */ top) => number(top instanceof ApiError ? null : top.events);
+  const count = (/** @type {Counts | ApiError} */ top) => number(top instanceof ApiError ? null : top.events);
   const agents = valueOf(fleet);
   return card(null, h('dl', { class: 'figures' },
-    figure('Rules in force', h('a', { href: '#/rules' }, number(valueOf(rules)?.count)), 'now'),
+    figure('Rules in force', h('a', { href: '#/rules' }, number(valueOf(rules)?.total)), 'now'),
     figure('New blocks', count(blocks), range.label),
     figure('Events', h('a', { href: href(['search'], { since: range.name }) }, count(events)), range.label),
     figure('Silent agents', h('a', { href: '#/agents' }, number(agents && silent(agents).length)), agents && `of ${plural(agents.agents.length, 'agent')}`)));
 }
 
-/** @param {string} title @param {Top | ApiError} top @param {(groups: Top['groups']) => Content} draw */
+/** @param {string} title @param {Counts | ApiError} top @param {(groups: Counts['groups']) => Content} draw */
 function countCard(title, top, draw) {
   if (top instanceof ApiError) return card(title, refusalBox(top));
   return card(title, top.groups.length > 0 ? draw(top.groups) : h('p', { class: 'muted' }, 'This range has none.'), partialNote(top));
@@ -90,7 +91,7 @@ function countCard(title, top, draw) {
 
 /** @param {Security} security */
 function countCards({ range, events, blocks, subjects, producers }) {
-  const chart = (/** @type {string} */ title, /** @type {Top | ApiError} */ top) =>
+  const chart = (/** @type {string} */ title, /** @type {Counts | ApiError} */ top) =>
     countCard(title, top, (groups) => barChart(`${title} ${range.label}`, range, groups.map(({ key, events: count }) => [Number(key), count])));
   return h('div', { class: 'columns even' },
     chart('New blocks', blocks),
@@ -103,16 +104,16 @@ function countCards({ range, events, blocks, subjects, producers }) {
     countCard('Top detectors', producers, (groups) => table(['Detector', 'Events', 'Last event'], groups.map(({ key, events: count, newest }) => [
       h('a', { href: href(['search'], { since: range.name, producer: key }) }, lookedUp(newest?.producer_name || short(key, 8))),
       number(count),
-      newest && nowrap(relative(newest.time_ms)),
+      newest && nowrap(relative(newest.time)),
     ]))));
 }
 
-/** @param {Result<Fleet> | ApiError | null} result */
+/** @param {Result<AgentList> | ApiError | null} result */
 function silentCard(result) {
   if (!result || result instanceof ApiError) return null;
   if (result.proof === 'failed') return card('Silent agents', failedProof(result.failure));
   const rows = silent(result.value).slice(0, ROWS_MAX).map(({ path, reachability, last }) =>
-    [h('a', { href: href(['agents'], { filter: path }) }, isolated(path)), toned('warning', reachability), last ? nowrap(clock(last.at_ms)) : 'never']);
+    [h('a', { href: href(['agents'], { filter: path }) }, isolated(path)), toned('warning', reachability), last ? nowrap(clock(last.at)) : 'never']);
   return rows.length > 0 && card('Silent agents', table(['Agent', 'State', 'Acknowledged'], rows), proven(result));
 }
 
@@ -141,7 +142,7 @@ export function overviewPage(view) {
     const { rules, history } = security;
     // A node that sends a false proof is not healthy, whatever its checks say.
     const hasFailedProof = [rules, security.fleet].some((one) => one && !(one instanceof ApiError) && one.proof === 'failed');
-    const switches = valueOf(rules)?.switches;
+    const switches = valueOf(rules)?.kill_switches;
     view.update(
       trouble ?? lead(conclusion(rules), !hasFailedProof && line),
       switches && switchNotice(switches),

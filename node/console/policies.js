@@ -3,11 +3,11 @@
 import { actionCell, reason, reportedList, scopeName } from './badges.js';
 import { approveCommand, showPolicyCommand } from './commands.js';
 import { clipped, h, isolated } from './dom.js';
-import { clock, duration, number, plural } from './format.js';
+import { clock, duration, msOf, number, plural } from './format.js';
 import { card, lead, note, table, toned } from './parts.js';
 import { subjectLink, tenantOf } from './routes.js';
 
-/** @import { Policies, Policy, Proposal } from './types.js' */
+/** @import { PendingRule, PendingRuleList, Policy, PolicyList } from 'answers' */
 /** @import { View } from './view.js' */
 
 /** A card shows ten proposals. The command line has all of them. */
@@ -15,25 +15,25 @@ const PROPOSALS_MAX = 10;
 /** @type {Record<string, string>} */
 const TONES = { shadow: 'warning', enabled: 'ok', disabled: 'neutral' };
 
-/** @param {Proposal[]} proposals */
+/** @param {PendingRule[]} proposals */
 function proposalList(proposals) {
   return proposals.length > 0 && [
-    h('ul', { class: 'alerts' }, proposals.slice(0, PROPOSALS_MAX).map(({ id, rule, held, expires_at_ms }) => h('li', {},
+    h('ul', { class: 'alerts' }, proposals.slice(0, PROPOSALS_MAX).map(({ id, rule, held, expires_at }) => h('li', {},
       h('p', {}, held.startsWith('lift') && 'Lift ', actionCell(rule), ' ', subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
-        isolated(` for ${scopeName(rule.scope)}`), `, lasting ${duration(rule.expires_at_ms - rule.made_at_ms)}`),
-      note(reason(rule), ' (', isolated(held), `). The proposal is open until ${clock(expires_at_ms, 'minutes')}.`),
-      approveCommand(rule, held, id)))),
+        isolated(` for ${scopeName(rule.scope)}`), `, lasting ${duration(msOf(rule.expires_at) - msOf(rule.made_at))}`),
+      note(reason(rule), ' (', isolated(held), `). The proposal is open until ${clock(expires_at, 'minutes')}.`),
+      approveCommand(rule, held, id.slice(0, 16))))),
     proposals.length > PROPOSALS_MAX && note('These are the newest. ', h('code', {}, 'cybermesh rule list --proposed'), ' lists all.'),
   ];
 }
 
-/** @param {Policy} policy @param {Proposal[]} proposals */
-function policyCard({ policy, revision, mode, since_ms, reason: why, blocks, never_block, quotas, rules }, proposals) {
-  const rows = rules.map(({ name, action, count, within_ms, matches }) => [
+/** @param {Policy} policy @param {PendingRule[]} proposals */
+function policyCard({ policy, revision, mode, since, reason: why, blocks, never_block, quotas, clauses }, proposals) {
+  const rows = clauses.map(({ name, action, count, within_ms, matches }) => [
     isolated(name),
     [isolated(action), within_ms ? ` after ${plural(Number(count), 'match', 'matches')} in ${duration(within_ms)}` : null],
     number(matches),
-    number(proposals.filter(({ cause }) => cause?.rule === name).length),
+    number(proposals.filter(({ rule: { cause } }) => cause?.clause === name).length),
   ]);
   return card(null,
     h('h2', {}, isolated(policy), ' ', h('span', { class: `chip ${TONES[mode] ?? 'neutral'}` }, mode)),
@@ -41,7 +41,7 @@ function policyCard({ policy, revision, mode, since_ms, reason: why, blocks, nev
       blocks > 0 && `The policy has made ${plural(blocks, 'rule')}. `,
       quotas > 0 && `The policy sets ${plural(quotas, 'quota')}. `,
       never_block > 0 && `The policy spares ${plural(never_block, 'subject')}.`),
-    note(`Revision ${number(revision)}, since ${since_ms === null ? 'the genesis' : clock(since_ms)}`, why && [': ', isolated(why)]),
+    note(`Revision ${number(revision)}, since ${since === null ? 'the genesis' : clock(since)}`, why && [': ', isolated(why)]),
     rows.length > 0 && h('div', { class: 'equal' }, table(['Policy rule', 'Action', 'Matches of this revision', 'Open proposals'], rows)),
     showPolicyCommand(policy),
     (mode === 'shadow' || proposals.length > 0) && h('h3', {}, mode === 'shadow'
@@ -53,12 +53,15 @@ function policyCard({ policy, revision, mode, since_ms, reason: why, blocks, nev
 /** @param {View} view */
 export function policiesPage(view) {
   return view.run(async () => {
-    /** @type {Policies} */
-    const { policies, proposals, proposals_complete } = await view.api.json('/v1/policies', { tenant: view.route.query.get('tenant') }, view.signal);
+    const query = { tenant: view.route.query.get('tenant'), page_size: 1000 };
+    /** @type {PolicyList} */
+    const { policies } = await view.api.json('/v1/policies', query, view.signal);
+    /** @type {PendingRuleList} */
+    const { pending_rules: proposals, next_page_token } = await view.api.json('/v1/rules/pending', query, view.signal);
     const [shadows, enabled] = ['shadow', 'enabled'].map((mode) => policies.filter((policy) => policy.mode === mode));
-    const others = proposals.filter(({ cause }) => !policies.some(({ policy }) => policy === cause?.policy));
-    const own = (/** @type {Policy} */ { policy }) => proposals.filter(({ cause }) => cause?.policy === policy);
-    const matches = (/** @type {Policy} */ { rules }) => rules.reduce((sum, rule) => sum + rule.matches, 0);
+    const others = proposals.filter(({ rule: { cause } }) => !policies.some(({ policy }) => policy === cause?.policy));
+    const own = (/** @type {Policy} */ { policy }) => proposals.filter(({ rule: { cause } }) => cause?.policy === policy);
+    const matches = (/** @type {Policy} */ { clauses }) => clauses.reduce((sum, rule) => sum + rule.matches, 0);
     const busy = policies.filter((one) => one.mode !== 'shadow' && matches(one) + own(one).length > 0).sort((a, b) => matches(b) - matches(a));
     const idle = policies.filter((one) => one.mode !== 'shadow' && !busy.includes(one));
     const cards = (/** @type {Policy[]} */ list) => list.map((one) => policyCard(one, own(one)));
@@ -66,7 +69,7 @@ export function policiesPage(view) {
       lead([`${enabled.length === 0 ? 'No policy is' : plural(enabled.length, 'policy is', 'policies are')} enabled`,
         shadows.length > 0 && `, and ${plural(shadows.length, 'runs as a shadow', 'run as shadows')}`, '.'],
       shadows.length > 0 && h('p', {}, 'A shadow only counts its matches and proposes rules, until administrators run ', h('code', {}, 'cybermesh policy enable'), '.'),
-      !proposals_complete && note(toned('warning', `The page counts only ${plural(proposals.length, 'proposal')}, but more are open.`)),
+      next_page_token && note(toned('warning', `The page counts only ${plural(proposals.length, 'proposal')}, but more are open.`)),
       reportedList([h('code', {}, 'cybermesh policy show'), ' proves a policy with its conditions and matches.'])),
       others.length > 0 && card('Proposals of the score and of operators', proposalList(others)),
       cards([...shadows, ...busy]),

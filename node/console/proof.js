@@ -19,7 +19,7 @@ const STAGE_TITLES = {
 const DECODE_STEP = 2;
 /** The step that checks the signatures of the producer, if the verifier has the producer's keys. */
 const PRODUCER_STEP = 13;
-/** The limit of an outcome of the class `author`. */
+/** The limit of an outcome that is not final. */
 export const COPY_REJECTED = 'This outcome concerns only this copy. Another copy may have been applied later.';
 export const RETIRED_KEYS = 'Unverified: the proof rests on retired keys';
 
@@ -55,7 +55,7 @@ function stageFacts(stage, report, trusted) {
   switch (stage) {
     case 'outcome': {
       const item = event ? [isolated(event.type), ' about ', isolated(event.entity_kind), ' ', isolated(event.entity_value)] : `The ${report.kind} item`;
-      const copy = report.outcome.class === 'author' && ` ${COPY_REJECTED}`;
+      const copy = !report.outcome.is_final && ` ${COPY_REJECTED}`;
       const payload = report.payload_left_out && ' The receipt leaves out the payload, and proves only its hash.';
       return [line(item, ` ended as ${report.outcome.code}.`, copy, payload), h('p', { class: 'mono muted hash' }, `id ${report.item}`)];
     }

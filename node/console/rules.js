@@ -12,7 +12,8 @@ export function rulesPage(view) {
   return view.run(async () => {
     const result = await (await view.chain()).rules(view.signal);
     if (result.proof === 'failed') return view.show(failedPage(result.failure));
-    const { count, rules, switches } = result.value;
+    const { rules, kill_switches: switches } = result.value;
+    const count = Number(result.value.total);
     view.show(
       lead(`${count === 0 ? 'No rule is' : plural(count, 'rule is', 'rules are')} in force.`, h('p', {}, completeness(result)), proven(result)),
       switchNotice(switches),

@@ -16,7 +16,8 @@ import { refusalAsValue } from './view.js';
 /** @import { Content } from './dom.js' */
 /** @import { Field } from './filters.js' */
 /** @import { Range } from './range.js' */
-/** @import { ListedEvent, Query, Search, Top } from './types.js' */
+/** @import { Counts, EventList } from 'answers' */
+/** @import { ListedEvent, Query } from './types.js' */
 /** @import { View } from './view.js' */
 
 const ANY = ['', 'any'];
@@ -41,7 +42,7 @@ function filterOf(query, { since, until }) {
   const filter = Object.fromEntries(FIELDS.map(([name]) => [name, query.get(name)]));
   const { kind, value } = filter.value && !filter.kind ? guessSubject(filter.value) : filter;
   // The browser's clock may be behind, so an open range stays open.
-  return { ...filter, kind, value, since, until: filter.until && until };
+  return { ...filter, kind, value: null, subject: value, since, until: filter.until && until };
 }
 
 /** Replaces the listed events by those that their receipts prove. @param {View} view @param {ListedEvent[]} events @param {(events: ListedEvent[]) => HTMLElement} draw */
@@ -51,11 +52,10 @@ async function provenEvents(view, events, draw) {
   /** @type {Content} */
   let badge = h('div', {}, h('span', { class: 'badge ok', 'data-proof': 'verified' }, mark(), 'each event below is proven'));
   // A repeated event would count several times.
-  for (const { id, time_ms } of new Map(events.map((one) => [String(one.id).toLowerCase(), one])).values()) {
+  for (const { id } of new Map(events.map((one) => [String(one.id).toLowerCase(), one])).values()) {
     const result = await chain.item(String(id), view.signal);
     if (result.proof === 'failed') return [failedProof(result.failure), note('An event fails its proof, so the console shows none of this page.')];
-    const producer_name = result.value.event && (await chain.name(result.value.event.producer, view.signal));
-    checked.push({ ...result.value, time_ms: result.time_ms ?? time_ms, producer_name });
+    checked.push(result.value);
     if (result.proof === 'unchecked') badge = proven(result);
   }
   return [badge, draw(checked)];
@@ -93,10 +93,10 @@ function resultsCard(view, filter, events) {
     list);
 }
 
-/** @param {Top} top @param {Range} range */
-function conclusion({ events, complete_since_ms }, range) {
+/** @param {Counts} top @param {Range} range */
+function conclusion({ events, as_of: { complete_since } }, range) {
   if (events === 0) return `No event matches ${range.label}.`;
-  return `${complete_since_ms === null ? '' : 'At least '}${number(events)} ${events === 1 ? 'event matches' : 'events match'} ${range.label}.`;
+  return `${complete_since === null ? '' : 'At least '}${number(events)} ${events === 1 ? 'event matches' : 'events match'} ${range.label}.`;
 }
 
 /** @param {View} view */
@@ -108,15 +108,15 @@ export function searchPage(view) {
     const form = card(null, filterForm(route, FIELDS, 'Search'), range && rangeLinks(route, range));
     if (!range) return view.show(lead('The time range is invalid.', h('p', {}, 'Write an age such as 24h, or a time such as 2027-01-31 14:00. The range must end after it begins.')), form);
     const filter = filterOf(route.query, range);
-    /** @type {Search | ApiError} */
-    const found = await api.json('/v1/events', { ...filter, from }, signal).catch(refusalAsValue);
+    /** @type {EventList | ApiError} */
+    const found = await api.json('/v1/events', { ...filter, page_token: from }, signal).catch(refusalAsValue);
     if (found instanceof ApiError) {
       if (found.status !== 400 && found.status !== 404) throw found;
       return view.show(lead('The node refuses this filter.'), refusalBox(found), form);
     }
-    /** @type {Top} */
+    /** @type {Counts} */
     const top = await api.json('/v1/top/time', { ...filter, step_ms: range.step_ms }, signal);
-    const { events, next } = found;
+    const { events, next_page_token: next } = found;
     view.show(
       lead(conclusion(top, range), partialNote(top), reportedList()),
       form,

@@ -5,7 +5,7 @@ import { ACTION_TONES, completeness, failedPage, proven, rulesTable, scopeName, 
 import { scoreChart } from './charts.js';
 import { falsePositiveCommand, liftCommand } from './commands.js';
 import { h, isolated, quoted } from './dom.js';
-import { HOUR_MS, clock, duration, listed, percent, plural, relative, short } from './format.js';
+import { HOUR_MS, clock, duration, listed, msOf, percent, plural, relative, short } from './format.js';
 import { historyCard, isSameRule, periods, proposalsCard } from './history.js';
 import { card, lead, linkButton, note, nowrap, table } from './parts.js';
 import { lookedUp } from './proof.js';
@@ -15,7 +15,8 @@ import { refusalAsValue } from './view.js';
 /** @import { Point } from './charts.js' */
 /** @import { Content } from './dom.js' */
 /** @import { Period } from './history.js' */
-/** @import { Finding, RuleHistory, Subject } from './types.js' */
+/** @import { RuleChangeList } from 'answers' */
+/** @import { Finding, Explained } from './types.js' */
 /** @import { View } from './view.js' */
 
 const FINDING_COLUMNS = ['Time', 'Finding', 'Severity', 'Producer', 'Tenant', 'Weight now'];
@@ -24,21 +25,18 @@ const STATES = { deny: 'blocked', quarantine: 'in quarantine', allow: 'allowed',
 const EXCEPTIONS_MAX = 8;
 /** The page offers commands for three rules and three findings. The page of an event has the command for that event. */
 const COMMANDS_MAX = 3;
-const VERDICTS = { none: null, confirmed: 'confirmed', refuted: 'refuted', false_positive: 'false positive' };
+const VERDICTS = { confirmed: 'confirmed', refuted: 'refuted', false_positive: 'false positive' };
 
 /**
  * Returns the conclusion and the sentences below it.
- * @param {Subject} subject @param {string | null} tenant @param {Period[]} past @returns {[Content, Content]}
+ * @param {Explained} subject @param {string | null} tenant @param {Period[]} past @returns {[Content, Content]}
  */
 function conclusion(subject, tenant, past) {
-  const { kind, value, rules, effective, exceptions, score_bp } = subject;
+  const { kind, value, other_rules: rules, rule: effective, exceptions } = subject;
   const name = [kind, ' ', quoted(value)];
-  const oneTenant = tenant !== '*' && tenant;
-  if (!effective && score_bp === null && rules.length > 0) {
-    return [[name, ` matches ${plural(rules.length, 'rule')}.`], 'Without the verifier, the console cannot tell which rule wins.'];
-  }
+  const where = tenant === '*' ? ' for everybody' : tenant && [' for tenant ', quoted(tenant)];
   const isSuspended = rules.some((rule) => rule.suspended_for?.length);
-  if (!effective) return [[name, ' is not blocked', oneTenant && [' for tenant ', quoted(oneTenant)], '.'], isSuspended && 'A kill switch suspends its rule.'];
+  if (!effective) return [[name, ' is not blocked', where, '.'], isSuspended && 'A kill switch suspends its rule.'];
   const wider = effective.kind !== kind || effective.value !== value;
   const others = exceptions.slice(0, EXCEPTIONS_MAX).map(({ scope, action }) =>
     (action ? `The subject is ${STATES[action]} for ${scopeName(scope)}. ` : `A kill switch suspends the rule for ${scopeName(scope)}. `));
@@ -52,15 +50,15 @@ function conclusion(subject, tenant, past) {
   const hasHole = exceptions.some(({ scope }) => scope.startsWith(`${effective.scope}/`));
   const scope = effective.scope === '*' && exceptions.length > 0
     ? `all but ${plural(exceptions.length, unit)}` : `${hasHole ? 'a part of ' : ''}${scopeName(effective.scope)}`;
-  const end = effective.origin === 'score' ? 'while its score stays high' : `until ${clock(effective.expires_at_ms, 'minutes')}`;
-  const since = past.findLast((period) => isSameRule(period.rule, effective) && period.to >= effective.expires_at_ms)?.from ?? Infinity;
+  const end = effective.origin === 'score' ? 'while its score stays high' : `until ${clock(effective.expires_at, 'minutes')}`;
+  const since = past.findLast((period) => isSameRule(period.rule, effective) && period.to >= msOf(effective.expires_at))?.from ?? Infinity;
   return [
     [name, ` is ${STATES[effective.action]} for ${scope} ${end}.`],
     [
       others,
       wider && `The rule covers ${effective.kind} ${effective.value}. `,
-      `The rule dates from ${clock(effective.made_at_ms)}, and ${effective.expires_at_ms > Date.now() ? 'expires' : 'expired'} ${relative(effective.expires_at_ms)}. `,
-      since < effective.made_at_ms && `The node reports renewals since ${clock(since)}. `,
+      `The rule dates from ${clock(effective.made_at)}, and ${msOf(effective.expires_at) > Date.now() ? 'expires' : 'expired'} ${relative(effective.expires_at)}. `,
+      since < msOf(effective.made_at) && `The node reports renewals since ${clock(since)}. `,
       {
         score: 'The chain renews it until the score falls below the lower threshold, or too few producers agree.',
         policy: ['The cause is ', isolated(effective.reason), '.'],
@@ -70,51 +68,43 @@ function conclusion(subject, tenant, past) {
   ];
 }
 
-/**
- * Names the score. A proof covers one scope, so the heading says who chose the scope and what it leaves open.
- * @param {Subject} subject @param {string | null} asked
- */
-function scoreHeading({ kind, value, tenant, tenants, shared }, asked) {
-  const joint = h('a', { href: href(['subject', kind, value], { tenant: '*' }) }, 'joint score');
-  const choice = tenants.length > 0 ? 'The node reports this score as the highest. ' : 'The node chose this scope. ';
-  return [
-    h('h2', {}, tenant === '*' ? 'Joint score' : ['Score for tenant ', quoted(tenant)]),
-    !asked && note(choice, !shared && 'Other tenants may have findings, too.'),
-    shared && tenant !== '*' && h('p', { class: 'notice warning' },
-      'This chain shares findings between tenants, so new findings count in the ', joint, '. The score of one tenant says nothing about it.'),
-  ];
+/** Returns the rules that match, with the winner first. @param {Explained} subject */
+function rulesOf({ rule, other_rules }) {
+  return rule ? [rule, ...other_rules] : other_rules;
 }
 
-/** Returns the stretches of the chart in which a rule stood, stands, or will be renewed. @param {Subject} subject @param {Period[]} past */
-function bands({ rules, now_ms, below_lift_ms }, past) {
+/** Returns the stretches of the chart in which a rule stood, stands, or will be renewed. @param {Explained} subject @param {Period[]} past */
+function bands(subject, past) {
+  const [now_ms, lift_ms] = [subject.as_of.time, subject.scores[0].below_lift_at].map(msOf);
   const band = (/** @type {Period} */ { rule, from, to }, /** @type {string} */ look, /** @type {string} */ text) =>
     ({ from, to, kind: `${ACTION_TONES[rule.action]} ${look}`, label: `${rule.action} for ${scopeName(rule.scope)}${text}` });
   return [
     ...past.map((period) => band({ ...period, to: Math.min(period.to, now_ms) }, 'past', ', as the node reports it')),
-    ...rules.flatMap((rule) => [
-      band({ rule, from: rule.made_at_ms, to: rule.expires_at_ms }, 'standing', ` until ${clock(rule.expires_at_ms, 'minutes')}`),
-      ...(rule.origin === 'score' && below_lift_ms !== null && below_lift_ms > rule.expires_at_ms
-        ? [band({ rule, from: rule.expires_at_ms, to: below_lift_ms }, 'expected', `, renewed at most until about ${clock(below_lift_ms, 'minutes')}`)] : []),
+    ...rulesOf(subject).flatMap((rule) => [
+      band({ rule, from: msOf(rule.made_at), to: msOf(rule.expires_at) }, 'standing', ` until ${clock(rule.expires_at, 'minutes')}`),
+      ...(rule.origin === 'score' && lift_ms > msOf(rule.expires_at)
+        ? [band({ rule, from: msOf(rule.expires_at), to: lift_ms }, 'expected', `, renewed at most until about ${clock(lift_ms, 'minutes')}`)] : []),
     ]),
   ];
 }
 
-/** @param {Subject} subject @param {string | null} asked @param {Period[]} periodsBefore */
-function scoreCard(subject, asked, periodsBefore) {
-  const { curve, findings, now_ms, score_bp, deny_bp, lift_bp, below_deny_ms, below_lift_ms, half_life_ms, folded } = subject;
-  const heading = scoreHeading(subject, asked);
-  if (findings.length === 0) return card(null, heading, h('p', {}, 'This score has no finding.'));
-  if (score_bp === null) return card(null, heading, h('p', {}, 'The score is unknown, because the verifier computes it.'));
+/** @param {Explained} subject @param {Period[]} periodsBefore */
+function scoreCard(subject, periodsBefore) {
+  const [score] = subject.scores;
+  if (!score?.findings.length) return card('Score', h('p', {}, 'This score has no finding.'));
+  const { tenant, curve, findings, score_bp, deny_bp, lift_bp, below_deny_at, below_lift_at, half_life_ms, folded } = score;
+  const heading = h('h2', {}, tenant === '*' ? 'Joint score' : ['Score for tenant ', quoted(tenant)]);
+  const now_ms = msOf(subject.as_of.time);
   /** @type {Point[]} */
-  const samples = curve.map((one) => [one.time_ms, one.score_bp]);
+  const samples = curve.map((one) => [msOf(one.time), one.score_bp]);
   const marked = bands(subject, periodsBefore);
-  const times = findings.flatMap(({ at_ms }) => at_ms ?? []);
+  const times = findings.map(({ at }) => msOf(at));
   const from = Math.max(now_ms - 12 * HOUR_MS, Math.min(now_ms, ...times, ...marked.map((one) => one.from)) - HOUR_MS);
   const past = samples.filter(([time]) => from <= time && time <= now_ms);
   const dots = past.filter(([time]) => times.includes(time));
-  const crossing = below_deny_ms ?? below_lift_ms;
+  const crossing = below_deny_at ?? below_lift_at;
   const forecast = crossing === null ? `The weight of a finding halves every ${duration(half_life_ms)}.`
-    : `If no event arrives, it falls below ${percent(below_deny_ms === null ? lift_bp : deny_bp)} at ${clock(crossing, 'minutes')}.`;
+    : `If no event arrives, it falls below ${percent(below_deny_at === null ? lift_bp : deny_bp)} at ${clock(crossing, 'minutes')}.`;
   const summary = `The score is ${percent(score_bp)}. ${forecast}`;
   return card(null, heading,
     scoreChart({ label: `The score until 12 hours from now. ${summary}`, from, to: now_ms + 12 * HOUR_MS, top: 10_000, format: percent }, {
@@ -125,17 +115,17 @@ function scoreCard(subject, asked, periodsBefore) {
       bands: marked,
     }),
     h('ul', { class: 'legend' }, marked.filter(({ kind }) => !kind.endsWith('past')).map(({ kind, label }) => h('li', { class: kind }, isolated(label)))),
-    h('p', {}, summary, subject.rules.some(({ origin }) => origin !== 'score') && ' The rules of policies and operators apply at any score.'),
-    note('This browser computed the curve from the findings, with their present verdicts. The dashed part assumes that no event arrives.',
+    h('p', {}, summary, rulesOf(subject).some(({ origin }) => origin !== 'score') && ' The rules of policies and operators apply at any score.'),
+    note('The curve follows from the findings, with their present verdicts. The dashed part assumes that no event arrives.',
       ' The thresholds are those of the chain, and a policy can set others.',
       periodsBefore.length > 0 && ' The node reports the rules of the past, without proof.',
       folded && ' Older findings have left the list, so the past may have been higher.'));
 }
 
 /** @param {Finding} finding @param {Finding[]} findings @returns {Content} */
-function weight({ at_ms, current_bp, counted, verdict, producer, producer_name }, findings) {
-  if (at_ms === null) return h('span', { class: 'muted' }, 'not in this score');
-  const remarks = [VERDICTS[verdict]];
+function weight({ at, current_bp, counted, verdict, producer, producer_name }, findings) {
+  if (!at) return h('span', { class: 'muted' }, 'not in this score');
+  const remarks = [verdict && VERDICTS[verdict]];
   if (counted === false && current_bp) {
     const name = typeof producer_name === 'string' ? producer_name : 'its producer';
     const isOutweighed = findings.some((one) => one.counted && one.producer === producer);
@@ -150,10 +140,11 @@ function findingLink({ event, title, type }) {
   return eventLink(event, lookedUp(title || (type ?? `event ${short(event, 8)}`)));
 }
 
-/** Lists the events that the rules cite, and then the other findings. @param {Subject} subject */
-function findingsCard({ findings, evidence = [], effective, corroboration: agreed }) {
+/** Lists the events that the rules cite, and then the other findings. @param {Explained} subject */
+function findingsCard({ findings, evidence, rule: effective, scores }) {
+  const agreed = scores[0]?.corroboration;
   const rows = (/** @type {Finding[]} */ chosen) => table(FINDING_COLUMNS, chosen.map((finding) => [
-    nowrap(clock(finding.at_ms ?? finding.decided_ms)),
+    nowrap(clock(finding.at ?? finding.decided_at)),
     findingLink(finding),
     severity(finding.severity_id ?? null),
     finding.producer && lookedUp(finding.producer_name ?? short(finding.producer, 8)),
@@ -173,9 +164,11 @@ function findingsCard({ findings, evidence = [], effective, corroboration: agree
       'Only the strongest finding of each producer counts.'));
 }
 
-/** @param {Subject} subject */
-function commandsCard({ rules, findings, evidence = [] }) {
-  const open = [...new Set([...evidence, ...findings.filter((one) => one.counted)])].filter((one) => one.at_ms !== null && one.verdict === 'none');
+/** @param {Explained} subject */
+function commandsCard(subject) {
+  const { findings, evidence } = subject;
+  const rules = rulesOf(subject);
+  const open = [...new Set([...evidence, ...findings.filter((one) => one.counted)])].filter((one) => one.at && !one.verdict);
   return rules.length + open.length > 0 && card('If this is wrong',
     rules.slice(0, COMMANDS_MAX).map((rule) => [note(isolated(`Lift the ${rule.action} rule for ${scopeName(rule.scope)}:`)), liftCommand(rule)]),
     open.slice(0, COMMANDS_MAX).map((finding) => [note('Mark ', findingLink(finding), ' as a false positive:'), falsePositiveCommand(finding.event)]));
@@ -196,24 +189,24 @@ export function subjectPage(view) {
     const result = await (await view.chain()).subject(kind, value, tenant, view.signal);
     if (result.proof === 'failed') return view.show(failedPage(result.failure));
     const subject = result.value;
-    /** @type {RuleHistory | ApiError} */
-    const history = await view.api.json('/v1/rules/history', { kind, value, tenant: tenant !== '*' ? tenant : null }, view.signal).catch(refusalAsValue);
+    /** @type {RuleChangeList | ApiError} */
+    const history = await view.api.json('/v1/rules/history', { kind, subject: value, tenant: tenant !== '*' ? tenant : null }, view.signal).catch(refusalAsValue);
     const changes = history instanceof ApiError ? [] : history.changes;
     const past = periods(changes);
     const [heading, reason] = conclusion(subject, tenant, past);
     const choice = (/** @type {string | null} */ name, /** @type {string} */ text) => {
-      const look = name === subject.tenant ? { class: 'button primary', 'aria-current': 'true' } : { class: 'button' };
+      const look = name === subject.scores[0]?.tenant ? { class: 'button primary', 'aria-current': 'true' } : { class: 'button' };
       return h('a', { ...look, href: href(['subject', subject.kind, subject.value], { tenant: name }) }, isolated(text));
     };
-    const choices = subject.tenants.map((name) => choice(name, name === '*' ? 'joint score' : name));
+    const choices = subject.scores.map(({ tenant: name }) => choice(name, name === '*' ? 'joint score' : name));
     view.show(
       lead(heading, h('p', {}, reason, reason && ' ', completeness(result)), proven(result)),
-      switchNotice(subject.switches, ' about this subject'),
+      switchNotice(subject.kill_switches, ' about this subject'),
       proposalsCard(changes),
       subject.findings.length + (subject.evidence?.length ?? 0) > 0 && findingsCard(subject),
-      choices.length > 0 && h('div', { class: 'actions' }, h('span', { class: 'muted' }, 'Score of tenant:'), choices),
-      scoreCard(subject, tenant, past),
-      card('Rules that apply', subject.rules.length > 0 ? rulesTable(subject.rules) : h('p', {}, 'No rule matches this subject.')),
+      choices.length > 1 && h('div', { class: 'actions' }, h('span', { class: 'muted' }, 'Score of tenant:'), choices),
+      scoreCard(subject, past),
+      card('Rules that apply', rulesOf(subject).length > 0 ? rulesTable(rulesOf(subject)) : h('p', {}, 'No rule matches this subject.')),
       historyCard(history),
       commandsCard(subject),
       h('div', { class: 'actions' },

@@ -10,7 +10,8 @@ import { refusalAsValue } from './view.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Tone } from './parts.js' */
-/** @import { Epoch, Link, Result, Validator, Validators } from './types.js' */
+/** @import { ValidatorLink } from 'answers' */
+/** @import { Epoch, Result, Validator, Validators } from './types.js' */
 /** @import { View } from './view.js' */
 
 /** Each validator sends a heartbeat every second, so a smaller offset says nothing about its clock. */
@@ -49,11 +50,11 @@ function clockCell({ heartbeat }, all) {
   return offsetMs > 0 ? `${duration(offsetMs)} ahead` : `${duration(-offsetMs)} behind, or silent`;
 }
 
-/** @param {Link | null} link @returns {Content} */
+/** @param {ValidatorLink | undefined} link @returns {Content} */
 function linkCell(link) {
   if (!link) return 'unknown';
-  if (link.state === 'self') return 'this node';
-  if (link.state === 'linked') return link.rtt_ms === null ? 'linked' : `linked, ${duration(link.rtt_ms)}`;
+  if (link.state === 'own') return 'this node';
+  if (link.state === 'linked') return link.round_trip_us === null ? 'linked' : `linked, ${duration(link.round_trip_us / 1000)}`;
   return ['no link', link.error && [': ', isolated(link.error)]];
 }
 

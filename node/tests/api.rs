@@ -7,8 +7,8 @@ use crate::test_node::{Node, endpoint_at, serve_grpc};
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, Client, ClientError, Endpoint, send};
 use cybermesh_engine::{NodeState, Submitter};
-use cybermesh_executor::rows::{RuleAction, Space, keys};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::rows::{RuleAction, Space, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Decision, DecisionCertificate, ItemKind};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::decode_canonical;
@@ -75,10 +75,10 @@ async fn automatic_rule_lists_its_event() {
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = client(&endpoint, node.chain_id()).await;
     let subject = |value| Subject::parse("ip", value).unwrap();
-    let rules = client.rules(Some("acme")).await.unwrap();
-    let rule = rules.matching(&subject("203.0.113.7")).next().unwrap();
+    let rules = client.read(|state| state.rules(Some("acme"), &|_| true)).await.unwrap();
+    let rule = rules.iter().find(|rule| rule.subject == subject("203.0.113.7")).unwrap();
     assert_eq!((rule.action, rule.rests_on.to_vec()), (RuleAction::Deny, vec![event.identity().unwrap()]));
-    assert_eq!(rules.matching(&subject("203.0.113.8")).count(), 0);
+    assert_eq!(rules.iter().filter(|rule| rule.subject == subject("203.0.113.8")).count(), 0);
     assert_eq!(refused(client.subtree(&rule.key(), 0).await), Code::ApiArgument);
 }
 

@@ -1,7 +1,6 @@
 //! Tests the TLS requirement for listen addresses, and client authentication.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use crate::test_node;
 use crate::test_node::{Node, endpoint_at};
@@ -64,7 +63,13 @@ async fn only_clients_of_the_authority_are_served() {
     let settings = ApiSettings { listen: "0.0.0.0:0".parse().unwrap(), tls: Some(ours.clone()) };
     let listener = bind(&settings, &test_node::shared()).await.unwrap();
     let endpoint = endpoint_at(&format!("127.0.0.1:{}", listener.address().port()));
-    tokio::spawn(serve(node.engine.clone(), Arc::new(Vec::new), listener, None, std::future::pending()));
+    tokio::spawn(serve(
+        node.engine.clone(),
+        cybermesh_server::api::http::AnsweringNode::alone("node-1"),
+        listener,
+        None,
+        std::future::pending(),
+    ));
     let chain = node.chain_id();
     let ask = async |tls: Option<&TlsSettings>| {
         Client::connect(&Channels::new(tls).unwrap(), &endpoint, chain).await

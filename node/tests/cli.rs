@@ -163,7 +163,7 @@ fn events_of_one_file_share_a_bundle_if_their_numbers_follow_each_other() {
     let mut bytes = fs::read(home.path("bundle.bin")).unwrap();
     fs::write(home.path("last.bin"), signed_events(&bytes)[2].encode()).unwrap();
     let last = home.json(&["event", "verify", "last.bin", "--key", "det-1.key.pub"]);
-    assert_eq!(last["event_id"], signed["events"][2]["event"]);
+    assert_eq!(last["id"], signed["events"][2]["id"]);
     let at = bytes.windows(11).rposition(|text| text == b"203.0.113.9").unwrap();
     bytes[at] ^= 1;
     fs::write(home.path("altered.bin"), bytes).unwrap();
@@ -200,7 +200,7 @@ fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
     assert_eq!(stderr(&force), "");
     let signed = home.json(&force);
     assert_eq!((&signed["file"], &signed["seq"]), (&"event.bin".into(), &1.into()));
-    assert_eq!(home.json(&["event", "show", "event.bin"])["event_id"], signed["event_id"].as_str().unwrap());
+    assert_eq!(home.json(&["event", "show", "event.bin"])["id"], signed["id"].as_str().unwrap());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cybermesh_executor::policy::Policy;
+use cybermesh_model::policy::Policy;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{GovernanceTransaction, SetPolicy, SignedGovernance};
 use cybermesh_proto::wire::encode_canonical;

@@ -60,10 +60,10 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!(rule["result"], "ip 203.0.113.7 is blocked");
     assert_eq!(rule["rests_on"][0]["event"], id.as_str());
     let other = answer(here, &["rule", "explain", "203.0.113.8"]).await;
-    assert_eq!(other["result"], "no rule about ip 203.0.113.8");
+    assert_eq!(other["result"], "ip 203.0.113.8 is not blocked");
     let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--tenant", "*"]).await;
     assert_eq!(
-        elsewhere["result"], "no rule about ip 203.0.113.7",
+        elsewhere["result"], "ip 203.0.113.7 is not blocked",
         "the rule binds only the producer's tenant, and not all tenants"
     );
     assert!(elsewhere["because"].as_str().unwrap().contains("each tenant has its own score"), "{elsewhere}");

@@ -27,11 +27,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::common::run;
 use cybermesh::produce::Producer;
 use cybermesh_e2e::launch;
-use cybermesh_executor::rows::CHUNK_SEQS;
 use cybermesh_executor::window::SPAN;
 use cybermesh_ingest::kafka::{Connection, Sender};
 use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_keys::Signer as _;
+use cybermesh_model::rows::CHUNK_SEQS;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_server::home::open_keys;
@@ -257,7 +257,11 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
     send(SPAN + 1, "198.51.100.3");
     dev.until(&["dlq", "stats", "--code", "event.beyond_span"], |answer| answer["result"] == "1 dead letter");
     let waited = dev.ask(&["dlq", "retry", "--all", "--code", "event.beyond_span", "--within", "180"]);
-    assert_eq!(dev.ask(&["state", "show", "stream", &stream])["highest_seq"], SPAN + 1, "{waited}");
+    assert_eq!(
+        dev.ask(&["state", "show", "stream", &stream])["numbers"]["highest_seq"],
+        SPAN + 1,
+        "{waited}"
+    );
     send(1, "198.51.100.4");
     send(2, "198.51.100.5");
     dev.until(&["dlq", "list", "--code", "event.seq_used"], |answer| {

@@ -1,5 +1,6 @@
 //! A proxy between node and client forges replies. The client must return the decided data or an error.
 
+mod forged_answers;
 mod forged_heights;
 mod forged_lists;
 mod forged_rules;
@@ -13,8 +14,8 @@ use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::pb::node_server::{Node as Service, NodeServer};
 use cybermesh_client::{Channels, Client, ClientError, Cluster};
-use cybermesh_executor::rows::{Space, keys};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
@@ -30,7 +31,9 @@ use tonic::{Request, Response, Status, Streaming};
 type Forgery = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;
 
 /// Forwards every call to the node, and applies the current forgery to the reply.
+#[derive(Clone)]
 struct ForgingProxy {
+    channel: Channel,
     node: NodeClient<Channel>,
     forgery: Arc<Mutex<Option<Forgery>>>,
     heights: Arc<Mutex<Option<StreamForgery>>>,
@@ -116,17 +119,12 @@ macro_rules! forward_calls {
 }
 
 forward_calls! {
-    status: StatusRequest => StatusReply,
     peers: PeersRequest => PeersReply,
     genesis: GenesisRequest => GenesisReply,
     epoch_changes: EpochChangesRequest => EpochChangesReply,
-    block: BlockRequest => BlockReply,
     row: RowRequest => RowReply,
     rows: RowsRequest => RowsReply,
     subtree: SubtreeRequest => SubtreeReply,
-    search: SearchRequest => SearchReply,
-    top: TopRequest => TopReply,
-    rule_history: RuleHistoryRequest => RuleHistoryReply,
     item: ItemRequest => ItemReply,
     submit: SubmitRequest => SubmitReply,
     audit_leaves: AuditLeavesRequest => AuditLeavesReply,
@@ -151,14 +149,20 @@ impl ProxiedClient {
         let forgery = Arc::new(Mutex::new(None));
         let heights = Arc::new(Mutex::new(None));
         let proxy = ForgingProxy {
-            node: NodeClient::new(channel),
+            node: NodeClient::new(channel.clone()),
+            channel,
             forgery: Arc::clone(&forgery),
             heights: Arc::clone(&heights),
         };
         // `TCP_NODELAY` keeps the hundreds of small replies fast.
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap().with_nodelay(Some(true));
         let address = incoming.local_addr().unwrap().to_string();
-        tokio::spawn(Server::builder().serve_with_incoming(NodeServer::new(proxy), incoming));
+        tokio::spawn(
+            Server::builder()
+                .add_service(NodeServer::new(proxy.clone()))
+                .add_service(pb::query_server::QueryServer::new(proxy))
+                .serve_with_incoming(incoming),
+        );
         let client =
             Client::connect(&Channels::default(), &endpoint_at(&address), node.chain_id()).await.unwrap();
         Self { address, client, forgery, heights, _stop: stop }
@@ -223,11 +227,7 @@ async fn a_changed_bit_never_changes_a_row_an_outcome_or_a_block() {
         async { proxied.client.item(id, 0).await.map(|item| item.map(|item| (item.verified, item.item))) },
         200
     );
-    assert_bit_flips_harmless!(
-        proxied,
-        async { proxied.client.block(1, 0, 9).await.map(|block| (block.decision, block.block, block.items)) },
-        200
-    );
+    assert_bit_flips_harmless!(proxied, async { proxied.client.height(1, 0, 9).await }, 200);
 }
 
 fn is_invalid<T>(answer: Result<T, ClientError>) -> bool {
@@ -295,7 +295,7 @@ async fn items_of_a_block_may_have_gaps_but_must_ascend() {
     let mut proxied = ProxiedClient::new(&node).await;
     // The client learns the newest epoch first, so that all further replies are blocks.
     proxied.client.status().await.unwrap();
-    let changes: [fn(&mut pb::BlockReply); 3] = [
+    let changes: [fn(&mut pb::ProvenBlock); 3] = [
         |reply| drop(reply.items.remove(0)),
         |reply| reply.items.swap(0, 1),
         |reply| reply.items[1] = reply.items[0].clone(),
@@ -303,8 +303,8 @@ async fn items_of_a_block_may_have_gaps_but_must_ascend() {
     let mut refused = Vec::new();
     for change in changes {
         proxied.forge(move |bytes| {
-            let mut reply = pb::BlockReply::decode(bytes.as_slice()).unwrap();
-            change(&mut reply);
+            let mut reply = pb::Height::decode(bytes.as_slice()).unwrap();
+            change(reply.proof.as_mut().unwrap().block.as_mut().unwrap());
             *bytes = reply.encode_to_vec();
         });
         refused.push(is_invalid(proxied.client.block(1, 0, 9).await));
@@ -394,7 +394,7 @@ async fn rule_explain_reads_one_height_while_the_chain_advances() {
     command.args(["rule", "explain", "203.0.113.7", "--node", &proxied.address, "--genesis", &chain]);
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(printed.starts_with("no rule about ip 203.0.113.7"), "{printed}{output:?}");
+    assert!(printed.starts_with("ip 203.0.113.7 is not blocked"), "{printed}{output:?}");
     assert!(printed.contains("height 1,"), "{printed}");
 }
 

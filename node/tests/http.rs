@@ -100,7 +100,7 @@ async fn every_documented_path_answers_with_the_members_of_its_schema() {
         let asked = asked.replace("{height}", "1").replace("{id}", &id).replace("{correlation}", "none");
         let asked = asked.replace("{kind}/{scope}", "rules/acme");
         let asked = asked.replace("{kind}/{value}", "ip/203.0.113.7").replace("{kind}", "parameters");
-        let asked = asked.replace("{group}", "subjects");
+        let asked = asked.replace("{group}", "subjects").replace("{value}", "203.0.113.7");
         let (status, answer) = get(address, &asked).await;
         let described = members(&document, schema);
         assert_eq!(status, 200, "{asked}");
@@ -133,16 +133,16 @@ async fn refusals_are_problem_documents() {
         ("/v1/blocks/0", 400, "api.argument"),
         ("/v1/blocks/1?pages=3", 400, "api.argument"),
         ("/v1/events/abc", 400, "api.argument"),
-        ("/v1/events?value=203.0.113.7", 400, "api.argument"),
+        ("/v1/events?subject=203.0.113.777", 400, "api.argument"),
         ("/v1/events?since=yesterday", 400, "api.argument"),
         ("/v1/events?since=2&until=1", 400, "api.argument"),
         ("/v1/events?severity=7", 400, "api.argument"),
         ("/v1/events?label=env", 400, "api.argument"),
         ("/v1/events?outcome=applied", 400, "api.argument"),
         ("/v1/events?producer=nobody", 400, "api.argument"),
-        ("/v1/events?limit=1&limit=2", 400, "api.argument"),
+        ("/v1/events?page_size=1&page_size=2", 400, "api.argument"),
         ("/v1/events?step_ms=1", 400, "api.argument"),
-        ("/v1/events?from=x", 400, "api.argument"),
+        ("/v1/events?page_token=x", 400, "api.argument"),
         ("/v1/top/time", 400, "api.argument"),
         ("/v1/top/tenants", 400, "api.argument"),
         ("/v1/events/stream?from=start&since=1", 400, "api.argument"),
@@ -151,8 +151,8 @@ async fn refusals_are_problem_documents() {
         ("/v1/records/stream", 400, "api.argument"),
         ("/v1/records/stream?topic=control.policy.v1&entity=ip:203.0.113.7", 400, "api.argument"),
         ("/v1/decisions/stream?severity=5", 400, "api.argument"),
-        ("/v1/rules?kind=ip&value=203.0.113.7&from=AAAA", 400, "api.argument"),
-        ("/v1/rules?kind=ip&value=nonsense", 400, "api.argument"),
+        ("/v1/rules?page_token=AAAA", 400, "api.argument"),
+        ("/v1/subjects/nonsense?kind=ip", 400, "api.argument"),
         ("/v1/rules?tenant=a%00b", 400, "api.argument"),
         ("/v1/subtrees/secret/*", 400, "api.argument"),
         ("/v1/subtrees/rules/acme%00", 400, "api.argument"),
@@ -228,9 +228,7 @@ async fn a_streamed_record_is_proven_by_the_decision_of_its_height() {
     check_in_outbox(&record, &decision.outbox).unwrap();
     let (streamed, stored) = (&records[0].1["rule"], get(address, "/v1/rules").await.1);
     assert_eq!((&streamed["lifted"], &streamed["origin"]), (&false.into(), &"score".into()));
-    for name in ["kind", "value", "action", "scope", "priority", "expires_at_ms"] {
-        assert_eq!(streamed[name], stored["rules"][0]["rule"][name], "{name}");
-    }
+    assert_eq!(*streamed, stored["rules"][0]);
 }
 
 /// An open stream.
@@ -370,12 +368,13 @@ async fn posted_events_are_applied_and_appear_in_the_timeline_of_their_case() {
             "event.applied"
         );
     }
-    let first = get(address, "/events/c?limit=1").await.1;
-    let second = get(address, &format!("/events/c?from={}", first["next"].as_str().unwrap())).await.1;
+    let first = get(address, "/events/c?page_size=1").await.1;
+    let second =
+        get(address, &format!("/events/c?page_token={}", first["next_page_token"].as_str().unwrap())).await.1;
     assert_eq!([&first, &second].map(|page| page["events"][0]["event"]["seq"].clone()), [1, 2]);
-    assert_eq!(second["next"], Value::Null);
-    let findings = &get(address, "/v1/state/ip/203.0.113.7").await.1["content"]["findings"];
-    assert_eq!(findings[0]["verdict"], "none");
+    assert_eq!(second["next_page_token"], Value::Null);
+    let findings = &get(address, "/v1/state/ip/203.0.113.7").await.1["score"]["findings"];
+    assert_eq!(findings[0]["verdict"], Value::Null);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use crate::common::{Workspace, copy};
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_engine::Rebuild;
-use cybermesh_executor::rows::{Space, keys};
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::{Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};

@@ -114,7 +114,7 @@ fn all_endpoints() -> (Vec<String>, Vec<String>) {
     let methods = paths.flat_map(|(path, methods)| {
         methods.as_object().unwrap().keys().map(move |method| format!("{} {path}", method.to_uppercase()))
     });
-    let calls = include_str!("../../proto/api/proto/cybermesh/api/v1/node.proto").split("\n  rpc ").skip(1);
+    let calls = include_str!("../../proto/cybermesh/api/v1/node.proto").split("\n  rpc ").skip(1);
     let calls =
         calls.map(|call| format!("/cybermesh.api.v1.Node/{}", call.split('(').next().unwrap().trim()));
     let others =

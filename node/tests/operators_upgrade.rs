@@ -110,7 +110,7 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     net.ask("gov sign upgrade.gov --key net/administrators/admin-2.key");
     assert_eq!(net.ask("gov submit upgrade.gov")["outcome"], "governance.applied");
     let status = until("upgrade needed", || net.ask("status"));
-    assert!(status["protocol"] == 18 && status["nodes"][3]["links"] == "3 of 3", "{status}");
+    assert!(status["protocol"] == 18 && status["nodes"][3]["linked"][2].is_string(), "{status}");
     assert_eq!(net.ask(PROPOSE)["code"], "governance.upgrade_old");
     assert_eq!(
         net.ask("validators list --node node-4")["result"],

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use crate::test_node::{Node, endpoint_at, serve_grpc};
 use crate::{common, test_node};
 use cybermesh_client::Endpoints;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_fixtures::bus::{Bus, TopicRecord};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, Sender, TopicPartition, TopicSpec};
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::Height;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::Item;
@@ -77,7 +77,7 @@ async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
     node.prune(6, 4);
     let address = serve_http(&node).await;
     let event = |seq| format!("/v1/events/{}", node.event(seq).identity().unwrap());
-    let search = "/v1/events?kind=ip&value=203.0.113.7";
+    let search = "/v1/events?kind=ip&subject=203.0.113.7";
     for (path, oldest) in [
         (event(3).as_str(), 4),
         ("/v1/blocks/3", 4),
@@ -96,7 +96,7 @@ async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
             if path.contains("/stream") { "last_event_id_outside_replay_window" } else { "api.pruned" };
         assert!(named && answer.contains(&format!(r#""code":"{code}""#)), "{path}: {answer}");
     }
-    for path in [&format!("{}?receipt=true", event(4)), "/v1/blocks/4", "/v1/rules?height=6", search] {
+    for path in [&format!("{}?proof=true", event(4)), "/v1/blocks/4", "/v1/rules?height=6", search] {
         assert_eq!(get(address, path).0, 200, "{path}");
     }
     assert_eq!(get(address, &format!("{}?wait_ms=1", event(9))).0, 404, "a new event is not gone");

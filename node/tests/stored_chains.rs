@@ -8,9 +8,9 @@ use std::process::Command;
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_engine::{Replayed, replay};
-use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::protocol::support_in_this_thread;
 use cybermesh_proto::{Epoch, Height, PROTOCOL_VERSION};
 use cybermesh_server::home::{Home, Stores};

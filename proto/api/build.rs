@@ -6,11 +6,22 @@ use std::path::PathBuf;
 use prost::Message as _;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    let services = ["cybermesh/api/v1/node.proto", "cybermesh/api/v1/bridge.proto"];
-    let descriptors = protox::compile(services, ["proto"])?;
+    println!("cargo:rerun-if-changed=../cybermesh");
+    // Reflection also describes the messages that calls carry as bytes.
+    let files = [
+        "api/v1/node",
+        "api/v1/query",
+        "api/v1/bridge",
+        "control/v1/record",
+        "control/v1/governance",
+        "event/v1/agent",
+        "event/v1/evidence",
+    ];
+    let descriptors = protox::compile(files.map(|file| format!("cybermesh/{file}.proto")), [".."])?;
     let out_dir = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo names no OUT_DIR")?);
     std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure().compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .extern_path(".cybermesh.model.v1", "::cybermesh_answers::pb")
+        .compile_fds(descriptors)?;
     Ok(())
 }

@@ -2,6 +2,16 @@
 
 use crate::limits::EVENT_TEXT_MAX;
 
+/// The event type and the name of each verdict.
+pub const VERDICTS: [(&str, &str); 3] = [
+    ("Verdict.Confirm.v1", "confirmed"),
+    ("Verdict.Refute.v1", "refuted"),
+    ("Verdict.FalsePositive.v1", "false_positive"),
+];
+
+/// The resource of a verdict is this prefix and the id of its finding.
+pub const FINDING_URN: &str = "urn:cybermesh:event:";
+
 /// Returns whether a text is an event type: two words of letters and digits that begin with a capital, and a version
 /// from 1 to 99,999.
 #[must_use]

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Height;
 use thiserror::Error;
 

@@ -17,8 +17,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use cybermesh_executor::chain::Chain;
 use cybermesh_executor::tree;
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::snapshot::{PastBlock, SnapshotHead, SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::view::View as _;
 use cybermesh_proto::Height;
 use cybermesh_state::fixtures::{self, BlockShape, TENANT, TestBlock};
 use cybermesh_state::store::Log;

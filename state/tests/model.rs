@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::rows::{Space, keys};
-use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView;
-use cybermesh_executor::view::View;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::view::View;
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::wire::encode_canonical;

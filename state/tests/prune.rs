@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cybermesh_executor::view::View as _;
+use cybermesh_model::view::View as _;
 use cybermesh_proto::Height;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_state::fixtures::{self, BlockShape, TENANT};

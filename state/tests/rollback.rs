@@ -2,7 +2,7 @@
 
 use cybermesh_executor::applied::Quarantined;
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_executor::view::View as _;
+use cybermesh_model::view::View as _;
 use cybermesh_proto::state_proof::{key_hash, subtree_of};
 use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
 use cybermesh_state::fixtures::{self, BlockShape};

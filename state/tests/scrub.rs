@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree;
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::{BlockId, Digest, Epoch, Height};
 use cybermesh_state::fixtures::{self, BlockShape};

@@ -7,11 +7,11 @@ use cybermesh_effects::load::{Load, Subjects};
 use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::rows::{Space, keys, read};
 use cybermesh_executor::secret::Secret;
 use cybermesh_executor::tree::TreeView;
-use cybermesh_executor::view::Row;
 use cybermesh_fixtures::fake::{self, AcceptAll};
+use cybermesh_model::rows::{Space, keys, read};
+use cybermesh_model::view::Row;
 use cybermesh_proto::consensus::{
     BatchRef, Decision, DecisionCertificate, Header, Proposal, QuorumSignatures,
 };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::view::View as _;
+use cybermesh_model::view::View as _;
 use cybermesh_proto::merkle::{leaf_hash, verify_consistency, verify_inclusion};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Height, ItemId};

@@ -1,7 +1,7 @@
 //! The store keeps the versions from the certified height on and those of the last seconds, and a reader keeps its own.
 
-use cybermesh_executor::rows::{Space, keys};
-use cybermesh_executor::view::View as _;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::view::View as _;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_state::fixtures::{self, BlockShape};

@@ -55,7 +55,7 @@ class Nodes(Cluster):
         def is_ready(index: int) -> bool:
             with suppress(OSError):
                 status = self.get("/v1/status", index)
-                return status["state"] == "ready" and status["links"] == len(self.nodes) - 1 and status["certified"] > 0
+                return status["state"] == "ready" and len(status["linked"]) == len(self.nodes) - 1 and status["certified"] > 0
             return False
 
         for index, node in enumerate(self.nodes):

@@ -94,12 +94,12 @@ func HighestOfCluster(ctx context.Context, kid Hash, stream uint32) (uint64, err
 		err = fmt.Errorf("%w: %s", err, exit.Stderr)
 	}
 	var answer struct {
-		Highest uint64 `json:"highest_seq"`
+		Numbers map[string]uint64
 	}
 	if err := cmp.Or(err, json.Unmarshal(output, &answer)); err != nil {
 		return 0, fmt.Errorf("the journal is new, and `cybermesh` cannot read the stream's highest number: %w", err)
 	}
-	return answer.Highest, nil
+	return answer.Numbers["highest_seq"], nil
 }
 
 // NewProducer opens the journal, and begins to send the bundles that an earlier producer left there.

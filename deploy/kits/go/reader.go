@@ -107,7 +107,7 @@ func (r *Reader) fetch(ctx context.Context, now time.Time) error {
 	}
 	var answer struct {
 		Proof struct {
-			Row      []byte
+			Rows     [1][]byte
 			Decision jsonProof
 		}
 	}
@@ -120,7 +120,7 @@ func (r *Reader) fetch(ctx context.Context, now time.Time) error {
 		return err
 	}
 	var row readerRow
-	proof, err := verifyState(answer.Proof.Row, d)
+	proof, err := verifyState(answer.Proof.Rows[0], d)
 	if err == nil && proof.Value != nil {
 		err = decodeCBOR(*proof.Value, 48<<10, &row)
 	}

@@ -78,7 +78,7 @@ func (c *testChain) row(revision uint64, key int) readerRow {
 }
 
 type rowProof struct {
-	Row      []byte
+	Rows     [1][]byte
 	Decision jsonProof
 }
 
@@ -93,7 +93,7 @@ func (c *testChain) prove(row readerRow, age time.Duration, signers *testSet) ro
 	d := decision{Chain: c.hash, Height: 4 + 5*signers.epoch, StateRoot: Hash(root), TimeUs: uint64(time.Now().Add(-age).UnixMicro())}
 	signed, none := signers.certify(&d, signers), []Hash{}
 	proof := []any{2, d.Height, []byte(key), value, nil, none, []any{[]any{rows, 1, salt}, nil, none, none}}
-	return rowProof{canonical(proof), jsonProof{Decision: canonical(d), Certificate: canonical(signed)}}
+	return rowProof{[1][]byte{canonical(proof)}, jsonProof{Decision: canonical(d), Certificate: canonical(signed)}}
 }
 
 // node starts a node, and returns its address and the function that changes its answer.
@@ -140,7 +140,7 @@ func TestForgedOrStaleRowIsRefusedAndTheNextNodeServes(t *testing.T) {
 	c := newTestChain()
 	honest, _ := c.node(t, c.prove(c.row(1, 0), 0, c.present))
 	replaced, other := c.prove(c.row(1, 0), 0, c.present), c.row(1, 1)
-	replaced.Row, other.Name = bytes.Replace(replaced.Row, c.keys[0], c.keys[1], 1), "thief"
+	replaced.Rows[0], other.Name = bytes.Replace(replaced.Rows[0], c.keys[0], c.keys[1], 1), "thief"
 	newer := c.prove(c.row(1, 1), 0, c.present)
 	newer.Decision.Decision[1]++
 	impostors := &testSet{1, c.present.validators, newTestSet(1).keys, ProtocolVersion}

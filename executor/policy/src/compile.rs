@@ -3,10 +3,10 @@
 use cel::common::ast::{Expr, LiteralValue, SourceInfo, operators as op};
 use cel::parser::Parser;
 use cel::{IdedExpr, ParseErrors};
-use cybermesh_executor::condition::{
+use cybermesh_model::condition::{
     Condition, FlagField, Likeness, Node, NumberField, Operand, Order, TextField,
 };
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::subject::Subject;
 use thiserror::Error;
 
 use crate::yaml::unknown;

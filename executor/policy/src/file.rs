@@ -1,11 +1,11 @@
 //! Reads the fields of a policy file. The bounds are those of [`Policy::check`], to which this module adds positions.
 
-use cybermesh_executor::condition::Condition;
-use cybermesh_executor::policy::{
+use cybermesh_model::condition::Condition;
+use cybermesh_model::policy::{
     Action, Invalid, MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, PolicyRule, Priority, Quota, Rate, Score,
     Thresholds, Trigger,
 };
-use cybermesh_executor::subject::{Kind, Subject};
+use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_proto::wire::Text;
 
 use crate::compile::{ConditionError, address, compile, compile_operand};

@@ -18,7 +18,7 @@ pub mod whatif;
 mod yaml;
 
 pub use compile::{ConditionError, compile};
-use cybermesh_executor::policy::Policy;
+use cybermesh_model::policy::Policy;
 pub use print::{print, print_condition};
 pub use trial::TestResult;
 use trial::{EVENTS_MAX, Trial};

@@ -3,9 +3,9 @@
 //! For every policy that passes its check, the text parses to a policy with the same meaning. Only redundant operators
 //! of a hand-made tree are lost. No string can end its quotes or its line.
 
-use cybermesh_executor::condition::{Condition, Likeness, Node, Operand, Order, trees};
-use cybermesh_executor::policy::{Policy, PolicyRule, Quota, Score, Thresholds};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::condition::{Condition, Likeness, Node, Operand, Order, trees};
+use cybermesh_model::policy::{Policy, PolicyRule, Quota, Score, Thresholds};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::message::text_is_clean;
 
 use crate::units::{duration, print_rate};

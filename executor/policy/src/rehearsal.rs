@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::chain::Chain;
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::policy::{Action, Policy};
 use cybermesh_executor::replay::Replay;
-use cybermesh_executor::rows::{Groups, KeyRow, Mode, Policies, RuleAction, Terms};
+use cybermesh_model::chain::Chain;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::policy::{Action, Policy};
+use cybermesh_model::rows::{Groups, KeyRow, Mode, Policies, RuleAction, Terms};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::event::{BundleDraft, Demand, SignedEvent};
 use cybermesh_proto::genesis::{Reach, Role};

@@ -1,8 +1,8 @@
 //! Reads the `tests` of a policy file, and runs each in the executor, on an empty state with the default policy.
 
-use cybermesh_executor::chain::Chain;
-use cybermesh_executor::policy::{Action, DAY_MS, Policy};
-use cybermesh_executor::rows::KeyRow;
+use cybermesh_model::chain::Chain;
+use cybermesh_model::policy::{Action, DAY_MS, Policy};
+use cybermesh_model::rows::KeyRow;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::hash::sha256;

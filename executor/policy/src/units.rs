@@ -1,6 +1,6 @@
 //! Reads and prints the times and rates of a policy file, without rounding.
 
-use cybermesh_executor::policy::{DAY_MS, Rate};
+use cybermesh_model::policy::{DAY_MS, Rate};
 
 /// The units, ascending. The printer takes the last one that divides the value.
 const TIMES: &[(&str, u64)] =

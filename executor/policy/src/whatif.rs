@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::chain::Chain;
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::policy::{Invalid, Policy};
 use cybermesh_executor::replay::Replay;
-use cybermesh_executor::rows::{KeyRow, Mode, Policies, RuleAction};
-use cybermesh_executor::subject::Subject;
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::chain::Chain;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::policy::{Invalid, Policy};
+use cybermesh_model::rows::{KeyRow, Mode, Policies, RuleAction};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::{Decision, Item};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use cybermesh_executor::policy::{DAY_MS, Policy, Rate, Score, Thresholds};
-use cybermesh_executor::rows::{Mode, Policies};
+use cybermesh_model::policy::{DAY_MS, Policy, Rate, Score, Thresholds};
+use cybermesh_model::rows::{Mode, Policies};
 use cybermesh_policy::{parse, print};
 use serde_json::Value;
 

@@ -1,12 +1,12 @@
 //! The printed text of every legal policy parses to the same policy, also if no file could have made its trees.
 
-use cybermesh_executor::condition::{
+use cybermesh_model::condition::{
     Condition, FlagField, Likeness, Node, NumberField, Operand, Order, TextField, trees,
 };
-use cybermesh_executor::policy::{
+use cybermesh_model::policy::{
     Action, DAY_MS, Per, Policy, PolicyId, PolicyRule, Priority, Quota, Rate, Score, Thresholds, Trigger,
 };
-use cybermesh_executor::subject::{Net, Subject};
+use cybermesh_model::subject::{Net, Subject};
 use cybermesh_policy::{compile, parse, print, print_condition};
 use cybermesh_proto::wire::Text;
 use proptest::collection::{btree_set, vec};

@@ -11,31 +11,20 @@ mod trie;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::view::{Row, View, ViewError, Writes};
 use cybermesh_proto::Digest;
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::{Entry, key_hash, scope_of, subtree_of, value_hash};
 
 use crate::parallel;
-use crate::rows::{Space, keys};
-use crate::score::ScoreRow;
-use crate::view::{Row, View, ViewError, Writes};
 pub use prove::{part, prove, prove_entry};
 use trie::{Leaf, NEVER, Trie, Value};
 
 /// The builder adds 16,384 leaves at a time, so a start needs little memory beyond the tree.
 const BUILD_STEP: usize = 16 * 1024;
-
-impl ViewError {
-    /// The text that ends the error for rows that differ from the tree.
-    pub const DIFFERS: &str = "differ from the tree";
-
-    /// Returns the error for a damaged, missing or extra row of a subtree.
-    #[must_use]
-    pub fn differs(subtree: &[u8]) -> Self {
-        Self::Fault(format!("the rows of the subtree {} {}", keys::describe_subtree(subtree), Self::DIFFERS))
-    }
-}
 
 /// Rows in ascending order of their hashed keys, read on demand. The caller stops at the first error.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<Row, ViewError>> + 'a>;

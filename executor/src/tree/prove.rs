@@ -2,6 +2,7 @@
 //!
 //! Every row is compared with its leaf first, so a damaged store never yields a false proof.
 
+use cybermesh_model::view::{Row, ViewError};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart};
 use cybermesh_proto::state_proof::{
@@ -15,7 +16,6 @@ use cybermesh_proto::{Digest, Height};
 use super::Tree;
 use super::trie::{RangeProof, Trie, Value};
 use crate::tree::TreeView;
-use crate::view::{Row, ViewError};
 
 /// Proves the entry of a subtree, or that the subtree is empty. The result is `None` for an unknown tenant.
 #[must_use]

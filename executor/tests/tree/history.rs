@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::rows::{Space, keys};
-use cybermesh_executor::score::ScoreRow;
 use cybermesh_executor::tree::{self, Tree, TreeView as _};
-use cybermesh_executor::view::Writes;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::view::Writes;
 use cybermesh_proto::access::all_tenants;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::state_proof::StateProof;

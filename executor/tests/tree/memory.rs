@@ -1,9 +1,9 @@
 //! Tests the in-memory store and the versions of the tree.
 
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree::TreeView;
-use cybermesh_executor::view::{View as _, ViewError};
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::view::{View as _, ViewError};
 use cybermesh_proto::Digest;
 use proptest::prelude::*;
 

@@ -1,7 +1,7 @@
 //! Tests that the tree names the oldest scores of a scope.
 
-use cybermesh_executor::rows::{Space, decode, keys};
-use cybermesh_executor::score::ScoreRow;
+use cybermesh_model::rows::{Space, decode, keys};
+use cybermesh_model::score::ScoreRow;
 use cybermesh_proto::state_proof::key_hash;
 use proptest::prelude::*;
 

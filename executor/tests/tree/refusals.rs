@@ -1,8 +1,8 @@
 //! Tests the tree with invalid writes and with failing stores.
 
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree::{Builder, Scan, Tree, TreeUpdate, TreeView, part, prove};
-use cybermesh_executor::view::{Row, View, ViewError, Writes};
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::view::{Row, View, ViewError, Writes};
 use cybermesh_proto::Digest;
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::state_proof::key_hash;

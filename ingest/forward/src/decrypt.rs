@@ -98,7 +98,7 @@ impl Decryptor {
         shown.insert("encrypted".into(), false.into());
         shown.remove("encryption");
         shown.insert("payload".into(), STANDARD.encode(&clear).into());
-        let data = cybermesh_api::json::data(&Event { payload: clear.into(), encryption: None, ..event });
+        let data = cybermesh_answers::records::data(&event.content_type, &clear);
         shown.extend(data.map(|data| ("data".into(), data)));
         Ok(None)
     }

@@ -127,7 +127,7 @@ mod tests {
     fn event() -> Value {
         let event = json!({
             "type": "Anomaly.Detect.v1", "tenant": "acme", "entity_kind": "ip", "entity_value": "10.0.0.5",
-            "severity_id": 4, "created_at_ms": 5, "layer": 3, "device_id": "d1", "clearance": 2,
+            "severity_id": 4, "created_at": "1970-01-01T00:00:00.005Z", "layer": 3, "device_id": "d1", "clearance": 2,
             "payload": "eyJhIjoxfQ==", "data": { "a": 1 }, "trace": { "correlation_id": "c", "traceparent": null },
         });
         record("control.events.v1", json!({ "id": "ab", "event": event }))
@@ -205,7 +205,7 @@ mod tests {
             }
             topics.insert(record["topic"].to_string());
         }
-        assert_eq!(topics.len(), cybermesh_executor::chain::Topic::ALL.len());
+        assert_eq!(topics.len(), cybermesh_model::chain::Topic::ALL.len());
     }
 
     #[test]

@@ -36,8 +36,13 @@ impl Origin<'_> {
     }
 
     fn json(&self) -> Value {
-        let mut json =
-            cybermesh_api::json::record(self.decision.height, time_ms(self.decision), self.index, self.leaf);
+        let mut json = cybermesh_answers::pb::Record::new(
+            self.decision.height,
+            time_ms(self.decision),
+            self.index,
+            self.leaf,
+        )
+        .to_json();
         if let Some(path) = &self.path {
             let record = ControlRecord {
                 leaf: Some(self.leaf.clone()),

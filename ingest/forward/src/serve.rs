@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cybermesh_client::{Cluster, HeightSource};
-use cybermesh_executor::rows::{KeyRow, RowName, decode};
+use cybermesh_model::rows::{KeyRow, RowName, decode};
 use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
 use cybermesh_service::metrics::start_alone;

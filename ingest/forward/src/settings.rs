@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
 use cybermesh_mapping::{Expression, Template, Transforms};
+use cybermesh_model::chain::Topic;
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::persons::PersonSettings;

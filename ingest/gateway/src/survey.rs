@@ -8,8 +8,8 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::path::PathBuf;
 
 use cybermesh_client::UnsignedEvent;
-use cybermesh_executor::subject::Subject;
 use cybermesh_ingest::source::Record;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, Digest, Kid, Refusal};

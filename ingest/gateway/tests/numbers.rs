@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
-use cybermesh_executor::in_force::InForce;
-use cybermesh_executor::rows::{Mode, Policies, Terms};
 use cybermesh_gateway::{
     BacklogWatch, BatchKeys, Checkpoint, Counts, DenyRules, Origin, Settings, Source, StartAt, Stream,
     StreamProgress, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
 };
 use cybermesh_ingest::source::Record;
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::rows::{Mode, Policies, Terms};
 use cybermesh_proto::event::{BareEvent, Demand};
 use cybermesh_proto::{Digest, Height, Kid};
 use proptest::prelude::*;

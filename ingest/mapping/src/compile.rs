@@ -192,6 +192,7 @@ fn unary(name: &str, operand: Box<Node>) -> Option<Node> {
         "double" => Unary::Double,
         "math.round" => Unary::Round,
         ".lowerAscii" => Unary::LowerAscii,
+        "unixMillis" => Unary::UnixMillis,
         "isIP" => Unary::IsIp,
         "home" => Unary::Home,
         "network" => Unary::Network,

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Number, Value};
+use time::UtcDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use crate::error::Fault;
 
@@ -63,6 +65,7 @@ pub(crate) enum Unary {
     Double,
     Round,
     LowerAscii,
+    UnixMillis,
     IsIp,
     Home,
     Network,
@@ -103,6 +106,11 @@ impl Unary {
             (Self::Double, _) => finite(double(value)?)?,
             (Self::Round, _) if value.is_i64() => value.clone(),
             (Self::Round, _) => finite(double(value)?.round())?,
+            (Self::UnixMillis, _) => {
+                let time =
+                    UtcDateTime::parse(string(value)?, &Rfc3339).map_err(|_| unfit("a time of RFC 3339"))?;
+                (time.unix_timestamp() * 1000 + i64::from(time.millisecond())).into()
+            }
             (Self::LowerAscii, _) => string(value)?.to_ascii_lowercase().into(),
             (Self::Outside, _) if Self::Home.apply(value, home, budget)? == true => {
                 return Err(Fault::Missing);

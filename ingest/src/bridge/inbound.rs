@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_api::OUTCOMES_MAX;
 use cybermesh_api::pb::{self, Finality};
-use cybermesh_executor::chain::SOURCES;
+use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::{Code, Digest, Epoch, Height, ItemId, Refusal, TimeUs};
 use tokio::sync::mpsc;
 use tonic::Status;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_api::pb;
-use cybermesh_executor::chain::SOURCES;
+use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::{Count, Digest};
 
 use crate::kafka::TopicPartition;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cybermesh_executor::chain::SOURCES;
+use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::genesis::TrustedGenesis;
 
 use super::link::{BridgeError, Link, RETRY_INTERVAL};

@@ -18,7 +18,7 @@ mod pipeline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_executor::view::{View, ViewError};
+use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::consensus::{Block, Committee, Evidence};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Fixed;

@@ -8,9 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::rows::{RuleAction, RuleRow};
-use cybermesh_executor::subject::{Kind, Net, Subject};
-use cybermesh_executor::winner::ranked;
+use cybermesh_model::rows::{RuleAction, RuleRow};
+use cybermesh_model::subject::{Kind, Net, Subject};
+use cybermesh_model::winner::ranked;
 
 /// The set has at most 1,000,000 prefixes, which take 48 MB. One hole can split an IPv6 prefix into 128.
 const BLOCKS_MAX: usize = 1_000_000;

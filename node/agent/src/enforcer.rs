@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::ClientError;
-use cybermesh_executor::rows::RuleAction;
+use cybermesh_model::rows::RuleAction;
 use cybermesh_proto::message::{Enforcement, EnforcementFailure};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height};

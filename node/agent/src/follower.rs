@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_api::pb;
-use cybermesh_executor::rows::keys::{self, Key};
-use cybermesh_executor::rows::{Peer, RuleRow, Space};
 use cybermesh_executor::tree::Tree;
-use cybermesh_executor::view::Writes;
+use cybermesh_model::rows::keys::{self, Key};
+use cybermesh_model::rows::{Peer, RuleRow, Space};
+use cybermesh_model::view::Writes;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::scope::tenant_of;

@@ -3,7 +3,7 @@
 //! The agent acknowledges at once after a change, but at most once in `agent_ack_min_ms`, and otherwise once in
 //! `agent_ack_quiet_ms`. Both periods begin with the receipt, which is later than the block that the chain counts from.
 
-use cybermesh_executor::parameters::Parameters;
+use cybermesh_model::parameters::Parameters;
 use cybermesh_proto::message::Enforcement;
 
 /// The first repetition of a failed acknowledgement follows after 250 ms, and each further one takes twice as long.

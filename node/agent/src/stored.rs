@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_executor::rows::Peer;
+use cybermesh_model::rows::Peer;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::wire::{Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Height, Refusal};

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use cybermesh_answers::{Error, Question, State};
 use cybermesh_proto::{ChainId, Code};
 use cybermesh_service::Failure;
 
@@ -27,6 +28,16 @@ impl Cluster {
     /// trying the next node.
     pub async fn client(&self) -> Result<Client, Failure> {
         self.query(async |client| Ok(client)).await
+    }
+
+    /// Asks the first node that answers, and returns the verified answer. A list is whole.
+    pub async fn ask<Q: Question>(&self, question: Q) -> Result<Q::Answer, Failure> {
+        self.query(async |mut client| client.ask_all(question.clone()).await).await
+    }
+
+    /// Runs [`Client::read`] on the first node that answers.
+    pub async fn read<T>(&self, build: impl Fn(&mut State<'_>) -> Result<T, Error>) -> Result<T, Failure> {
+        self.query(async |mut client| client.read(&build).await).await
     }
 
     /// Runs `query` on the first reachable node that has neither halted nor pruned the data, and whose reply is not

@@ -1,10 +1,10 @@
 //! The chain's `deny` rules as they apply to one key, so that a producer need not sign what a block would reject.
 
-use cybermesh_executor::condition::Facts;
-use cybermesh_executor::in_force::InForce;
-use cybermesh_executor::policy::PolicyRule;
-use cybermesh_executor::rows::{Groups, Terms};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::condition::Facts;
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::policy::PolicyRule;
+use cybermesh_model::rows::{Groups, Terms};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::event_type::is_exempt;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;

@@ -1,7 +1,7 @@
 //! Reads the registration of a producer's key from the chain.
 
-use cybermesh_executor::rows::{KeyRow, RowName, decode};
 use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_model::rows::{KeyRow, RowName, decode};
 use cybermesh_proto::Kid;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;

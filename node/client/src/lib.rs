@@ -14,7 +14,8 @@
 //! |---|---|
 //! | ask one node, or the first node that answers | [`Client`], [`Cluster`] |
 //! | follow all decided records, across failing nodes | [`HeightSource`] |
-//! | read a list that is proven to be complete | [`Client::rules`], [`Client::subtree`] |
+//! | get a verified answer of the service `Query` | [`Client::ask`], [`Client::event`], [`Client::height`] |
+//! | read other rows and complete lists at one height | [`Client::read`] |
 //! | read the keys for which payloads are encrypted | [`Client::reader`], [`Client::readers`] |
 //! | follow the rows of an agent | [`Client::agent_events`] |
 //! | send one signed item | [`send()`] |
@@ -38,16 +39,16 @@ mod heights;
 mod key_signer;
 mod numbering;
 mod pipeline;
-pub mod producers;
+
 mod pruning;
 mod readers;
 pub mod redrive;
 mod rpc;
 mod send;
 mod source;
+mod state;
 mod stored;
 pub mod submitter;
-mod subtrees;
 
 pub use agent::AgentStream;
 pub use audit::FirstLeaf;
@@ -66,8 +67,8 @@ pub use key_signer::KeySigner;
 pub use numbering::{BATCH_EVENTS_MAX, Place, UnsignedEvent, unused_seq};
 pub use pipeline::Pipeline;
 pub use readers::{DECISION_AGE_MS_MAX, unknown_reader};
-pub use rpc::{Client, ProvenBlock, ProvenItem, ProvenRow};
+pub use rpc::{Client, ProvenItem, ProvenRow};
 pub use send::{Sent, send};
 pub use source::{Contents, ProvenHeight, Source, SourceError};
+pub use state::ProvenSubtree;
 pub use stored::{next_seq, read_row};
-pub use subtrees::{ProvenProposals, ProvenRules, ProvenSubtree};

@@ -2,7 +2,7 @@
 //!
 //! Every result is recent, because an old state could show a key that the administrators have replaced.
 
-use cybermesh_executor::rows::{Space, keys};
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::Failure;

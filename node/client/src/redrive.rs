@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cybermesh_api::pb;
-use cybermesh_executor::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};
-use cybermesh_executor::rows::{KeyListRow, KeyRow, ProducerId, Redriven, Space, keys};
 use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_model::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};
+use cybermesh_model::rows::{KeyListRow, KeyRow, ProducerId, Redriven, Space, keys};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
@@ -339,10 +339,14 @@ async fn read_from(
         if wanted.len() == before || wanted.is_empty() || next >= receipt.decision.tx.size.get() {
             return Ok(());
         }
-        let from_item = u32::try_from(next).unwrap_or(u32::MAX);
-        let reply =
-            client.raw().block(pb::BlockRequest { height: decided.height, from_item, items: u32::MAX }).await;
-        page = client.reply_of(reply)?.items;
+        let request = pb::GetHeightRequest {
+            height: decided.height,
+            page_size: Some(u32::MAX),
+            page_token: next.to_string(),
+            proof: true,
+        };
+        let proof = client.reply_of(client.queries().get_height(request).await)?.proof;
+        page = proof.and_then(|proof| proof.block).unwrap_or_default().items;
     }
 }
 

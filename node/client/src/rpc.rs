@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cybermesh_answers::Block;
 use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::pb::query_client::QueryClient;
 use cybermesh_api::{ANSWER_BYTES_MAX, pb};
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::{Block, Decision, Item, ItemKind};
+use cybermesh_proto::consensus::{Decision, Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
 use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision};
@@ -27,7 +29,7 @@ pub(crate) const CALLS_MAX: usize = 64;
 pub struct Client {
     name: String,
     channel: NodeChannel,
-    node: NodeClient<NodeChannel>,
+    pub(super) node: NodeClient<NodeChannel>,
     light_client: LightClient,
 }
 
@@ -37,16 +39,6 @@ pub struct ProvenRow {
     pub decision: Decision,
     /// The proof: key, value, path.
     pub proof: StateProof,
-}
-
-/// A decided block, verified against its decision.
-pub struct ProvenBlock {
-    /// The block's decision.
-    pub decision: Decision,
-    /// The block, if the node still stores it.
-    pub block: Option<Block>,
-    /// The requested items that the client may read, with their outcomes. The indices ascend, and may have gaps.
-    pub items: Vec<TxLeaf>,
 }
 
 /// An item whose outcome is proven.
@@ -112,15 +104,20 @@ impl Client {
         &mut self.node
     }
 
+    /// Returns the raw client of the service `Query`, which verifies nothing.
+    #[must_use]
+    pub fn queries(&self) -> QueryClient<NodeChannel> {
+        QueryClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
     /// Returns the node's unproven status and its newest certified decision, which is verified.
-    pub async fn status(&mut self) -> Result<(pb::StatusReply, Option<Decision>), ClientError> {
-        let answer = self.node.status(pb::StatusRequest {}).await;
-        let status = self.reply_of(answer)?;
-        let newest = match &status.newest {
-            Some(newest) => Some(self.prove(Some(newest), 0).await?),
+    pub async fn status(&mut self) -> Result<(pb::Status, Option<Decision>), ClientError> {
+        let status = self.reply_of(self.queries().get_status(pb::GetStatusRequest { proof: true }).await)?;
+        let newest = match &status.proof {
+            Some(proof) => Some(self.prove(proof.decision.as_ref(), 0).await?),
             None => None,
         };
-        Ok((status, newest))
+        Ok((status.verified(self.light_client.genesis().chain(), newest.as_ref()), newest))
     }
 
     /// Returns the node's unproven report about its peers.
@@ -175,19 +172,26 @@ impl Client {
     }
 
     /// Reads a block and a range of its items; height 0 means the newest certified block.
-    pub async fn block(
+    pub async fn block(&mut self, height: u64, first: u32, items: u32) -> Result<Block, ClientError> {
+        Ok(self.block_with_proof(height, first, items).await?.0)
+    }
+
+    pub(super) async fn block_with_proof(
         &mut self,
         height: u64,
-        from_item: u32,
+        first: u32,
         items: u32,
-    ) -> Result<ProvenBlock, ClientError> {
-        let answer = self.node.block(pb::BlockRequest { height, from_item, items }).await;
-        let reply = self.reply_of(answer)?;
-        let decision = self.prove(reply.decision.as_ref(), height).await?;
-        let items = reply.items.iter().map(|item| (item.leaf.as_slice(), item.path.as_slice()));
-        let items = self.check(replies::check_leaves(items, from_item, &decision))?;
-        let block = self.check(replies::check_block(&reply.block, &decision))?;
-        Ok(ProvenBlock { decision, block, items })
+    ) -> Result<(Block, pb::Proof), ClientError> {
+        let request = pb::GetHeightRequest {
+            height,
+            page_size: Some(items),
+            page_token: first.to_string(),
+            proof: true,
+        };
+        let mut proof = self.reply_of(self.queries().get_height(request).await)?.proof.unwrap_or_default();
+        let block = proof.block.take().unwrap_or_default();
+        let decision = self.prove(block.decision.as_ref(), height).await?;
+        Ok((self.check(Block::new(decision, &block, first))?, proof))
     }
 
     /// Reads audit leaves from `from_index`, with the inclusion path of the last leaf. The list is empty past
@@ -206,24 +210,21 @@ impl Client {
     }
 
     /// Returns a page of the events that match a filter. The page is unproven; [`Self::past_item`] proves an event.
-    pub async fn search(&mut self, request: pb::SearchRequest) -> Result<pb::SearchReply, ClientError> {
-        let answer = self.node.search(request).await;
-        self.reply_of(answer)
+    pub async fn list_events(&self, request: pb::ListEventsRequest) -> Result<pb::EventList, ClientError> {
+        self.reply_of(self.queries().list_events(request).await)
     }
 
     /// Returns the node's unproven counts of the events that match a filter.
-    pub async fn top(&mut self, request: pb::TopRequest) -> Result<pb::TopReply, ClientError> {
-        let answer = self.node.top(request).await;
-        self.reply_of(answer)
+    pub async fn count_events(&self, request: pb::CountEventsRequest) -> Result<pb::Counts, ClientError> {
+        self.reply_of(self.queries().count_events(request).await)
     }
 
     /// Returns an unproven page of the changes of rules and proposals.
-    pub async fn rule_history(
-        &mut self,
-        request: pb::RuleHistoryRequest,
-    ) -> Result<pb::RuleHistoryReply, ClientError> {
-        let answer = self.node.rule_history(request).await;
-        self.reply_of(answer)
+    pub async fn list_rule_changes(
+        &self,
+        request: pb::ListRuleChangesRequest,
+    ) -> Result<pb::RuleChangeList, ClientError> {
+        self.reply_of(self.queries().list_rule_changes(request).await)
     }
 
     /// Returns the outcome and receipt of an item. For a redriven event, the outcome belongs to the redrive.
@@ -271,10 +272,18 @@ impl Client {
         let Some(ended) = self.reply_of(answer)?.decided else {
             return Ok(None);
         };
+        Ok(Some(self.check_receipt(ended.receipt, id)?.0))
+    }
+
+    pub(super) fn check_receipt(
+        &self,
+        bytes: Vec<u8>,
+        id: ItemId,
+    ) -> Result<(ProvenItem, Receipt), ClientError> {
         let trust = Trust { chain: self.light_client.genesis().chain(), memory: None, producer: None };
         let CheckedItem { verified, receipt, redriven } =
-            self.check(replies::check_item(&ended.receipt, id, trust, &PureRust))?;
-        Ok(Some(ProvenItem { verified, item: receipt.leaf.item, redriven, receipt: ended.receipt }))
+            self.check(replies::check_item(&bytes, id, trust, &PureRust))?;
+        Ok((ProvenItem { verified, item: receipt.leaf.item.clone(), redriven, receipt: bytes }, receipt))
     }
 
     /// Submits an item, and returns its id, or for a bundle the id of its first event. Admission is not proven;

@@ -1,6 +1,6 @@
 //! Decodes proven rows.
 
-use cybermesh_executor::rows::{ProducerId, Row, Stream, decode, keys};
+use cybermesh_model::rows::{ProducerId, Row, Stream, decode, keys};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 

@@ -15,8 +15,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use cybermesh_api::pb;
-use cybermesh_executor::rows::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, ProducerId, keys};
 use cybermesh_keys::Signer as _;
+use cybermesh_model::rows::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, ProducerId, keys};
 use cybermesh_proto::{Class, Code, Kid, Refusal};
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_us;

@@ -4,9 +4,9 @@
 //! only reads the stores. It skips a block whose batches are gone, or whose protocol version this program lacks.
 
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::chain::Chain;
 use cybermesh_executor::tree::TreeView;
 use cybermesh_keys::Fast;
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::{Batch, Decision, DecisionCertificate};
 use cybermesh_proto::protocol::Supported;

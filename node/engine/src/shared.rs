@@ -5,9 +5,9 @@ use std::sync::{Arc, OnceLock};
 
 use cybermesh_consensus::codec::Committees as _;
 use cybermesh_consensus::{Input, ToSign};
-use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Signer;
 use cybermesh_mempool::{DiskSpace, Input as BatchInput, Rules};
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::consensus::Heartbeat;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::network::{Network, Peer, RawMessage};

@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use cybermesh_executor::agent::{self, Moment};
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{
-    Conduct, KeyRow, ProducerId, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream, keys,
-    read,
-};
 use cybermesh_executor::window::{SPAN, is_used, moves_at_once};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::CheckedItem;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{
+    Conduct, KeyRow, ProducerId, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream, keys,
+    read,
+};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
@@ -223,9 +223,9 @@ mod tests {
     use std::sync::Arc;
 
     use cybermesh_executor::tree::TreeView as _;
-    use cybermesh_executor::view::Writes;
     use cybermesh_fixtures::events::{anomaly, bundle, signed, signed_redrive};
     use cybermesh_keys::Signer as _;
+    use cybermesh_model::view::Writes;
     use cybermesh_proto::consensus::ItemKind;
     use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
     use cybermesh_proto::message::pb::event::v1::Event;

@@ -1,7 +1,7 @@
 //! Stored blocks are executed again: by the check of a new program, and after a rollback.
 
 use cybermesh_engine::{Replayed, certified_on_disk, replay};
-use cybermesh_executor::chain::Chain;
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::message::pb::control::v1::ChangeValidators;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::peer::Kind;

@@ -1,8 +1,8 @@
 //! The versions of the state that a node serves: after a restart, and to joining peers.
 
-use cybermesh_executor::rows::{ProducerId, keys};
-use cybermesh_executor::view::View as _;
 use cybermesh_keys::Signer as _;
+use cybermesh_model::rows::{ProducerId, keys};
+use cybermesh_model::view::View as _;
 use cybermesh_proto::peer::Kind;
 
 use crate::common::Cluster;

@@ -9,12 +9,12 @@ use std::convert::Infallible;
 use std::rc::Rc;
 
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::chain::Chain;
 use cybermesh_fixtures::cluster::{genesis, members};
 use cybermesh_join::{Config, Effect, Input, Join};
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::EpochChange;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::merkle::leaf_hash;

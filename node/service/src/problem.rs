@@ -3,8 +3,8 @@
 use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use cybermesh_api::json::types::ProblemDocument;
 use cybermesh_api::status;
+use cybermesh_api::status::ProblemDocument;
 use cybermesh_proto::{Code, Refusal};
 use serde_json::json;
 use tonic::Status;

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-pub use cybermesh_api::json::utc_from_ms;
+pub use cybermesh_api::utc_from_ms;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 

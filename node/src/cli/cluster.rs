@@ -6,22 +6,24 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use cybermesh_api::pb;
 use cybermesh_client::{Client, ClientError, Cluster, Endpoint};
-use cybermesh_executor::rows::{Space, ValidatorQuarantine, decode, keys};
-use cybermesh_proto::consensus::{Decision, ItemKind};
-use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::Height;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::protocol::Supported;
-use cybermesh_proto::receipt::TxLeaf;
-use cybermesh_proto::{Code, Height, ValidatorIndex};
 use cybermesh_service::process::block_on;
-use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
+use cybermesh_service::time::{format_duration, now_ms};
 use cybermesh_service::{Exit, Failure};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
+use super::agent_rows::subject;
+use super::nodes::with_height;
 use super::nodes::{NodeArgs, as_of};
+use super::output::shown;
 use super::output::{Answer, plural};
+use super::table::{Format, Table};
 
 #[derive(Args)]
 pub(super) struct Block {
@@ -44,7 +46,7 @@ const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 const LATER_ANSWERS_MAX: Duration = Duration::from_secs(3);
 
 /// A node's own status, its newest proven decision, and each validator's name with a flag for an open link.
-type NodeStatus = (pb::StatusReply, Option<Decision>, Vec<(String, bool)>);
+type NodeStatus = (pb::Status, Option<Decision>, Vec<(String, bool)>);
 
 /// The result of a status query to one node.
 struct NodeReport {
@@ -60,7 +62,7 @@ async fn query_all(cluster: &Cluster) -> Vec<NodeReport> {
             client.follow_past(newest).await?;
         }
         let members = client.light_client().committee().set.iter();
-        let linked = |key: &[u8]| status.linked.iter().any(|linked| linked == key);
+        let linked = |key: &[u8]| status.linked.contains(&hex::encode(key));
         let links = members
             .map(|validator| (validator.name.as_str().to_owned(), linked(&validator.libp2p.0)))
             .collect();
@@ -128,7 +130,13 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
         "supports",
         "note",
     ];
-    let answer = answer.table("nodes", &columns, reports.iter().map(line).chain(unlisted).collect());
+    let mut table = Table::new("nodes", &columns, &[], Vec::new());
+    let lines = reports.iter().map(line).chain(unlisted);
+    table.add_page(
+        lines.map(|(entry, cells)| (entry, cells.into_iter().map(Value::String).collect())).collect(),
+        Format::Table,
+    )?;
+    let answer = answer.list(table);
     if !conflict && reports.iter().any(|report| report.answer.as_ref().is_err_and(ClientError::is_denial)) {
         return Ok(answer.with_exit(Exit::Access));
     }
@@ -136,7 +144,7 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
 }
 
 /// Returns a line for each validator of the newest proven epoch that `endpoints.json` does not name.
-fn unlisted(reports: &[NodeReport]) -> Vec<Vec<String>> {
+fn unlisted(reports: &[NodeReport]) -> Vec<(Value, Vec<String>)> {
     let answers = reports.iter().filter_map(|report| report.answer.as_ref().ok());
     let newest = answers.max_by_key(|(_, decision, _)| decision.as_ref().map(|decision| decision.height));
     let Some((_, _, validators)) = newest else { return Vec::new() };
@@ -145,16 +153,17 @@ fn unlisted(reports: &[NodeReport]) -> Vec<Vec<String>> {
     missing.map(|(name, _)| line_without_answer(name.clone(), "not queried", note.into())).collect()
 }
 
-fn line_without_answer(node: String, state: &str, note: String) -> Vec<String> {
+fn line_without_answer(node: String, state: &str, note: String) -> (Value, Vec<String>) {
+    let entry = json!({ "node": node, "state": state.to_lowercase(), "reason": note });
     let nothing = std::iter::repeat_n("–".to_owned(), 8);
-    [node, state.into()].into_iter().chain(nothing).chain([note]).collect()
+    (entry, [node, state.into()].into_iter().chain(nothing).chain([note]).collect())
 }
 
 fn is_ready(report: &NodeReport) -> bool {
     report.answer.as_ref().is_ok_and(|(status, ..)| status.state() == pb::NodeState::Ready)
 }
 
-fn line(report: &NodeReport) -> Vec<String> {
+fn line(report: &NodeReport) -> (Value, Vec<String>) {
     let node = report.node.clone();
     match &report.answer {
         Ok((status, _, links)) => {
@@ -179,7 +188,8 @@ fn line(report: &NodeReport) -> Vec<String> {
                 _ => status.reason.clone(),
             };
             let texts = [links, status.build.clone(), supported.to_string(), note];
-            [node, state.into()].into_iter().chain(numbers).chain(texts).collect()
+            let entry = json!(pb::Status { node: node.clone(), ..status.clone() });
+            (entry, [node, state.into()].into_iter().chain(numbers).chain(texts).collect())
         }
         Err(error) => {
             let state = match error {
@@ -240,34 +250,22 @@ pub(super) enum ValidatorsCommand {
     List(NodeArgs),
 }
 
-/// Runs `cybermesh validators list`.
 pub(super) fn validators(nodes: &NodeArgs) -> Result<Answer, Failure> {
-    let cluster = nodes.find()?;
-    block_on(async {
-        let mut client = cluster.client().await?;
-        let (decision, rows) = client.all_rows(keys::below(Space::Quarantines, None), 0).await?;
-        client.follow_past(&decision).await?;
-        let committee = client.light_client().committee();
-        let quarantines = rows.iter().filter_map(|row| {
-            decode::<ValidatorQuarantine>(row.key.as_slice(), row.value.as_ref()?.as_slice()).ok()
-        });
-        let quarantines: Vec<_> = quarantines.filter(|row| row.end > decision.height).collect();
-        let set = &committee.set;
-        let rows = set.iter().enumerate().map(|(index, validator)| {
-            let quarantine = quarantines.iter().find(|row| row.ed25519 == validator.ed25519);
-            let state = quarantine
-                .map_or("in rotation".into(), |row| format!("quarantined until height {}", row.end));
-            let key = validator.ed25519.to_string();
-            vec![index.to_string(), validator.name.as_str().to_owned(), state, key]
-        });
-        let headline =
-            format!("{} validators in epoch {}; the quorum is {}", set.n(), committee.epoch, set.q());
-        Ok(Answer::new(headline)
-            .field("proven", as_of(&decision))
-            .field("not proven", format!("{} claims that no other validator is quarantined", client.name()))
-            .field("scheme", format!("{:?}", committee.scheme).to_lowercase())
-            .table("validators", &["index", "name", "leading", "key (Ed25519)"], rows.collect()))
-    })
+    let list = block_on(nodes.find()?.ask(pb::ListValidatorsRequest::default()))?;
+    let headline = format!(
+        "{} validators in epoch {}; the quorum is {}",
+        list.validators.len(),
+        list.epoch,
+        list.quorum
+    );
+    let columns = ["index", "name", "leading", "key (Ed25519)"];
+    let answer = Answer::new(headline).entries("validators", &columns, &list.validators, |member| {
+        let state = member
+            .quarantined_until
+            .map_or("in rotation".into(), |end| format!("quarantined until height {end}"));
+        vec![member.index.to_string(), member.name.clone(), state, member.ed25519.clone()]
+    });
+    Ok(with_height(answer, list.as_of.as_ref()).of(&list))
 }
 
 #[derive(Subcommand)]
@@ -277,55 +275,42 @@ pub(super) enum BlockCommand {
 }
 
 /// Runs `cybermesh block show`.
-pub(super) fn block(arguments: &Block) -> Result<Answer, Failure> {
-    let cluster = arguments.nodes.find()?;
-    block_on(cluster.query(async |mut client| {
-        let found = client.block(arguments.height, arguments.from, arguments.limit.min(100)).await?;
-        let decision = &found.decision;
-        let count = decision.tx.size;
-        let answer =
-            Answer::new(format!("block {} with {}, certified", decision.height, plural(count, "item")))
-                .field_as("time", utc_from_ms(decision.time_us.get() / 1000), decision.time_us.get())
-                .field_as("epoch", decision.epoch.to_string(), decision.epoch.get())
-                .field("block", decision.block.to_string())
-                .field("decision", decision.hash().to_string())
-                .field("state root", decision.state_root.to_string());
-        let committee = client.light_client().committee_of(decision.epoch);
-        let name = |index: ValidatorIndex| {
-            let known = committee.as_ref().ok().and_then(|committee| committee.set.get(index).ok());
-            known.map_or_else(|| index.to_string(), |validator| validator.name.as_str().to_owned())
-        };
-        let answer = match &found.block {
-            Some(block) => {
-                let batches: Vec<_> = block.batches.iter().map(|batch| batch.id.to_string()).collect();
-                answer
-                    .field_as("view", block.header.view.to_string(), block.header.view.get())
-                    .field("leader", name(block.header.proposer))
-                    .field_as("batches", batches.len().to_string(), batches)
-            }
-            None => answer.field("content", format!("no longer stored on {}", client.name())),
-        };
-        let columns = ["position", "kind", "outcome", "about", "packed by", "id"];
-        let items = found.items.iter().map(|leaf| item(leaf, name(leaf.author))).collect();
-        Ok(answer.table("items", &columns, items))
-    }))
-}
-
-fn item(leaf: &TxLeaf, packed_by: String) -> Vec<String> {
-    let bytes = leaf.item.bytes();
-    let about = match leaf.item.kind() {
-        ItemKind::Event => SignedEvent::decode(bytes).map(|event| {
-            let event = event.event();
-            format!("{} {} {}", event.r#type, event.entity_kind, event.entity_value)
-        }),
-        other => Ok(other.name().to_owned()),
+pub(super) fn block(Block { height, limit, from, nodes }: &Block) -> Result<Answer, Failure> {
+    let found =
+        block_on(nodes.find()?.query(async |mut client| client.height(*height, *from, *limit).await))?;
+    let decision = found.decision.clone().unwrap_or_default();
+    let answer =
+        Answer::new(format!("block {} with {}, certified", decision.height, plural(decision.items, "item")))
+            .optional("time", decision.time)
+            .field("epoch", decision.epoch.to_string())
+            .field("block", decision.block)
+            .field("decision", decision.hash)
+            .field("state root", decision.state_root);
+    let answer = match &found.header {
+        Some(header) => answer
+            .field("view", header.view.to_string())
+            .field("leader", header.proposer())
+            .field("batches", header.batches.len().to_string()),
+        None => answer.field("content", "no longer stored on the node"),
     };
-    vec![
-        leaf.index.to_string(),
-        leaf.item.kind().name().to_owned(),
-        Code::from_number(leaf.outcome).map_or("unknown", Code::name).to_owned(),
-        about.unwrap_or_default(),
-        packed_by,
-        leaf.item.identity().map(|id| id.to_string()).unwrap_or_default(),
-    ]
+
+    let answer = answer.entries(
+        "items",
+        &["position", "kind", "outcome", "about", "packed by", "id"],
+        &found.items,
+        |item| {
+            let outcome = shown(item.outcome.as_ref().map(|outcome| &outcome.code));
+            let about =
+                shown(item.event.as_ref().map(|event| format!("{} {}", event.r#type, subject(event))));
+            vec![
+                item.index.to_string(),
+                item.kind.clone(),
+                outcome,
+                about,
+                item.author().into(),
+                item.id.clone(),
+            ]
+        },
+    );
+    Ok(answer.of(&found))
 }

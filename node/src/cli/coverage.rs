@@ -6,21 +6,19 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use cybermesh_client::{Client, ProvenRules};
-use cybermesh_executor::coverage::{Coverage, SubjectRules};
-use cybermesh_executor::rows::{AgentRow, RuleRow};
-use cybermesh_executor::subject::Subject;
+use cybermesh_answers::json::names::{coveragestate, reachability};
+use cybermesh_answers::pb::{self, CoverageState};
+use cybermesh_client::Client;
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::scope::binds;
 use cybermesh_service::process::block_on;
-use cybermesh_service::time::{duration_ms, utc_from_ms};
+use cybermesh_service::time::duration_ms;
 use cybermesh_service::{Exit, Failure};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::agent_rows::{failure_label, joined};
-use super::nodes::NodeArgs;
-use super::output::{Answer, plural};
-use super::rule_rows::{Target, parse_scope, scope_label, subject_label, with_proof};
+use super::nodes::{NodeArgs, with_proof};
+use super::output::{Answer, plural, shown};
+use super::rule_rows::{self, Target, about, parse_scope};
 
 /// `--wait` reads all rules and agents again every 250 ms.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -47,14 +45,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<Answer, Failure> {
     let scope = arguments.scope.as_deref().filter(|scope| *scope != ALL_TENANTS);
     let cluster = arguments.nodes.find()?;
     let begin = Instant::now();
-    let query =
-        async |mut client: Client| client.at_one_height(async |client| read(client, scope).await).await;
     block_on(async {
         let mut ticker = interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let (list, agents) = cluster.query(&query).await?;
-            let (answer, is_enforced) = report(&subject, &list, &agents);
+            let (answer, is_enforced) = report(&cluster.ask(agents(about(&subject, scope))).await?, scope);
             match arguments.wait.map(Duration::from_millis) {
                 Some(wait) if !is_enforced && begin.elapsed() < wait => {
                     ticker.tick().await;
@@ -66,40 +61,29 @@ pub(super) fn run(arguments: &Arguments) -> Result<Answer, Failure> {
     })
 }
 
-async fn read(client: &mut Client, scope: Option<&str>) -> Result<(ProvenRules, Vec<AgentRow>), Failure> {
-    let list = client.rules_once(scope).await?;
-    let agents = agents(client, &list, scope).await?;
-    Ok((list, agents))
+fn agents(
+    pb::GetSubjectRequest { tenant, subject, kind, .. }: pb::GetSubjectRequest,
+) -> pb::ListAgentsRequest {
+    pb::ListAgentsRequest { tenant, subject, kind, ..Default::default() }
 }
 
-async fn agents(
-    client: &mut Client,
-    list: &ProvenRules,
-    scope: Option<&str>,
-) -> Result<Vec<AgentRow>, Failure> {
-    let mut agents = Vec::new();
-    for tenant in &list.tenants {
-        agents.extend(client.agents(tenant, &list.decision).await?);
-    }
-    agents.retain(|agent| scope.is_none_or(|scope| binds(scope, agent.peer.path.as_str())));
-    Ok(agents)
+fn covered(list: &pb::AgentList) -> impl Iterator<Item = (&pb::Agent, &pb::Coverage)> {
+    list.agents.iter().filter_map(|agent| Some((agent, agent.coverage.as_ref()?)))
+}
+
+fn state_name(coverage: &pb::Coverage) -> String {
+    coveragestate::of(coverage.state).replace('_', " ")
 }
 
 /// Says in one line which agents enforce the rules about a subject.
 pub(super) async fn summary(
     client: &mut Client,
-    subject: &Subject,
-    list: &ProvenRules,
-    scope: Option<&str>,
+    question: &pb::GetSubjectRequest,
 ) -> Result<String, Failure> {
-    let agents = match agents(client, list, scope.filter(|scope| *scope != ALL_TENANTS)).await {
-        Err(failure) if failure.exit == Exit::Access => return Ok("not visible".into()),
-        agents => agents?,
-    };
-    let (rules, now_ms) = (SubjectRules::new(subject, &list.rules), list.decision.time_us.get() / 1000);
-    let state =
-        |agent: &AgentRow| Some(format!("{} ({})", agent.peer.path, rules.coverage(agent, now_ms)?.1.name()));
-    let states: Vec<_> = agents.iter().filter_map(state).collect();
+    let list = client.ask_all(agents(question.clone())).await?;
+    let states = Vec::from_iter(
+        covered(&list).map(|(agent, coverage)| format!("{} ({})", agent.path, state_name(coverage))),
+    );
     Ok(match states.split_at_checked(NAMED_MAX) {
         _ if states.is_empty() => "none is bound".into(),
         Some((named, more @ [_, ..])) => {
@@ -110,60 +94,48 @@ pub(super) async fn summary(
 }
 
 /// Returns the answer, and whether there are bound agents and all of them enforce the rule.
-fn report(subject: &Subject, list: &ProvenRules, agents: &[AgentRow]) -> (Answer, bool) {
-    let now_ms = list.decision.time_us.get() / 1000;
-    let rules = SubjectRules::new(subject, &list.rules);
-    let (mut bound, mut enforcing) = (0_u64, 0_u64);
-    let mut others = BTreeMap::<&str, u64>::new();
-    let mut lines = Vec::new();
-    for agent in agents {
-        let Some((rule, state)) = rules.coverage(agent, now_ms) else { continue };
-        bound += u64::from(!matches!(state, Coverage::Allowed | Coverage::Suspended));
-        match state {
-            Coverage::Enforcing(_) => enforcing += 1,
-            _ => *others.entry(state.name()).or_default() += 1,
-        }
-        lines.push(line(agent, subject, rule, &state));
+fn report(list: &pb::AgentList, scope: Option<&str>) -> (Answer, bool) {
+    let pb::SubjectName { kind, value } = list.subject.clone().unwrap_or_default();
+    let mut bound = 0;
+    let mut states = BTreeMap::<_, u64>::new();
+    for (_, coverage) in covered(list) {
+        bound += u64::from(!matches!(coverage.state(), CoverageState::Allowed | CoverageState::Suspended));
+        *states.entry(state_name(coverage)).or_default() += 1;
     }
-    let named = format!("{} {}", subject.kind.as_str(), subject.value.as_str());
-    let mut headline = format!("{named} is blocked by {enforcing} of {}", plural(bound, "bound agent"));
-    for (state, count) in others {
-        headline.push_str(&format!("; {count} {state}"));
-    }
+    let enforcing = states.remove("enforcing").unwrap_or(0);
+    let others = String::from_iter(states.iter().map(|(state, count)| format!("; {count} {state}")));
+
+    let lines = Vec::from_iter(covered(list).map(|(agent, coverage)| line(agent, coverage, &kind)));
     let answer = if lines.is_empty() {
-        Answer::new(format!("no rule about {named} binds an agent"))
+        Answer::new(format!("no rule about {kind} {value} binds an agent"))
             .field("do", "`cybermesh rule explain` shows the rules, and `cybermesh agent list` the agents")
     } else {
-        Answer::new(headline)
+        Answer::new(format!(
+            "{kind} {value} is blocked by {enforcing} of {}{others}",
+            plural(bound, "bound agent")
+        ))
     };
-    let columns = ["agent", "state", "since", "outputs", "cause", "acknowledgement"];
-    let answer = with_proof(answer, list).json_field("bound", bound).json_field("enforcing", enforcing);
-    (answer.table("agents", &columns, lines), bound > 0 && enforcing == bound)
+    let answer =
+        answer.table("agents", &["agent", "state", "since", "outputs", "cause", "acknowledgement"], lines);
+    (with_proof(answer, list.as_of.as_ref(), scope).of(list), bound > 0 && enforcing == bound)
 }
 
-fn line(agent: &AgentRow, subject: &Subject, rule: &RuleRow, state: &Coverage<'_>) -> Vec<String> {
-    let named =
-        format!("{} {}, for {}", rule.action.name(), subject_label(rule), scope_label(rule.scope.as_str()));
-    let (since, cause) = match state {
-        Coverage::Enforcing(since_ms) => (Some(*since_ms), named),
-        Coverage::Allowed => (Some(rule.made_ms), named),
-        Coverage::Pending => (None, format!("no acknowledgement covers the present rules yet: {named}")),
-        Coverage::Failed(failure) => (None, failure_label(failure)),
-        Coverage::Uncertain(failed) => (None, format!("the agent has named only some of {failed} failures")),
-        Coverage::NoOutput => (None, format!("no output takes the kind {}", subject.kind.as_str())),
-        Coverage::Paused(until_ms) => (None, format!("the host has paused until {}", utc_from_ms(*until_ms))),
-        Coverage::Silent(since_ms) => {
-            (Some(*since_ms), format!("the agent is {}", agent.reachability.name()))
-        }
-        Coverage::Suspended => (None, format!("a kill switch suspends {named}")),
-    };
+fn line(agent: &pb::Agent, coverage: &pb::Coverage, kind: &str) -> Vec<String> {
+    let rule = shown(coverage.rule.as_ref().map(rule_rows::summary));
     let last = agent.last.as_ref();
-    vec![
-        agent.peer.path.to_string(),
-        state.name().into(),
-        since.map_or_else(|| "–".into(), utc_from_ms),
-        last.map_or_else(|| "–".into(), |last| joined(&last.enforcement.outputs)),
-        cause,
-        last.map_or_else(|| "–".into(), |last| last.id.to_string()),
-    ]
+    let cause = match coverage.state() {
+        CoverageState::Enforcing | CoverageState::Allowed | CoverageState::Unspecified => rule,
+        CoverageState::Pending => format!("no acknowledgement covers the present rules yet: {rule}"),
+        CoverageState::Failed => shown(coverage.failure.as_ref().map(failure_label)),
+        CoverageState::Uncertain => {
+            format!("the agent has named only some of {} failures", last.map_or(0, |last| last.failed))
+        }
+        CoverageState::NoOutput => format!("no output takes the kind {kind}"),
+        CoverageState::Paused => format!("the host has paused until {}", shown(coverage.at)),
+        CoverageState::Silent => format!("the agent is {}", reachability::of(agent.reachability)),
+        CoverageState::Suspended => format!("a kill switch suspends {rule}"),
+    };
+    let since = shown(coverage.at.filter(|_| coverage.state() != CoverageState::Paused));
+    let outputs = shown(last.map(|last| joined(&last.outputs)));
+    vec![agent.path.clone(), state_name(coverage), since, outputs, cause, shown(last.map(|last| &last.id))]
 }

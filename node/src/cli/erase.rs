@@ -3,6 +3,7 @@
 //! The store keeps a note of the pseudonym between the two steps, so that a later run completes a failed one.
 
 use clap::{Args, Subcommand};
+use cybermesh_answers::pb;
 use cybermesh_proto::Code;
 use cybermesh_proto::event_type::PERSON_ERASE;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -95,13 +96,14 @@ async fn record(
     let answer = Answer::new(format!("{} erased", plural(rows.len(), "person")))
         .field("not covered", "addresses, decrypted copies, and backups of the store")
         .table("erasures", &["pseudonym", "event"], rows);
-    let Ok(list) = session.client.rules(Some(tenant)).await else {
+    let Ok(list) =
+        session.client.ask_all(pb::ListRulesRequest { tenant: tenant.into(), ..Default::default() }).await
+    else {
         return Ok(
             answer.field("warning", "cannot list the rules about the pseudonym; see `cybermesh rule list`")
         );
     };
-    let ended =
-        list.rules.iter().filter(|rule| pending.iter().any(|erased| erased == rule.subject.value.as_str()));
+    let ended = list.rules.iter().filter(|rule| pending.contains(&rule.value));
     Ok(answer.table(
         "rules",
         &["rule that no longer matches"],

@@ -3,25 +3,24 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use cybermesh_answers::format_bp;
+use cybermesh_answers::pb;
 use cybermesh_client::{DRAFT_BYTES_MAX, DenyRules, Draft};
 use cybermesh_keys::{Fast, read_public_file};
 use cybermesh_proto::Digest;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::event_type::{is_evidence, is_reserved};
-use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::BUNDLE_BYTES_MAX;
-use cybermesh_proto::message::pb::event::v1::{Event, Tlp};
-use cybermesh_service::time::utc_from_ms;
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::{Failure, files};
 
-use super::agent_rows::with_content;
+use super::agent_rows::{subject, with_content};
 use super::nodes::NodeArgs;
 use super::operator;
 use super::outcome;
 use super::output::{Answer, Format, plural, severity_name};
 use super::passphrase::PassphraseFile;
 use super::reader;
-use super::rows::format_bp;
 use super::search::{case, list};
 
 #[derive(Subcommand)]
@@ -184,62 +183,40 @@ fn show_event(show: &Show) -> Result<Answer, Failure> {
 }
 
 /// Describes one event in full, or several in a table. `headline` gets the words that name them.
-fn describe(events: &[SignedEvent], headline: impl Fn(String) -> String) -> Answer {
-    let mut answer = match events {
-        [only] => describe_event(Answer::new(headline(format!("event {}", only.id()))), only),
-        _ => {
-            let row = |signed: &SignedEvent| {
-                let Event { seq, r#type, entity_kind, entity_value, .. } = signed.event();
-                vec![
-                    seq.to_string(),
-                    r#type.clone(),
-                    format!("{entity_kind} {entity_value}"),
-                    signed.id().to_string(),
-                ]
-            };
-            let answer = Answer::new(headline(format!("a bundle of {} events", events.len())));
-            answer.table("events", &["seq", "type", "subject", "event"], events.iter().map(row).collect())
-        }
+fn describe(signed: &[SignedEvent], headline: impl Fn(String) -> String) -> Answer {
+    let events = Vec::from_iter(signed.iter().map(|event| pb::Event::from(&**event)));
+    let details = signed.first().map(|first| pb::EventDetails::new(first, 0)).unwrap_or_default();
+    let first = events.first().cloned().unwrap_or_default();
+    let with_signer = |answer: Answer| {
+        answer
+            .field("network", &first.network)
+            .field("tenant", &first.tenant)
+            .field("producer", &first.producer)
+            .field_as("stream", first.stream.to_string(), first.stream)
+            .field("signatures", details.algorithms.join(" and "))
     };
-    if let Some(first) = events.first() {
-        let (event, algorithms) =
-            (first.event(), first.seal().algorithms().map(Algorithm::name).collect::<Vec<_>>());
-        answer = answer
-            .field("network", event.network.clone())
-            .field("tenant", event.tenant.clone())
-            .field("producer", first.producer().to_string())
-            .field_as("stream", event.stream.to_string(), event.stream)
-            .field_as("signatures", algorithms.join(" and "), algorithms);
-    }
-    answer
-}
+    let [event] = events.as_slice() else {
+        let line = |event: &pb::Event| {
+            vec![event.seq.to_string(), event.r#type.clone(), subject(event), event.id.clone()]
+        };
+        let answer = with_signer(Answer::new(headline(format!("a bundle of {} events", events.len()))));
+        return answer.entries("events", &["seq", "type", "subject", "event"], &events, line);
+    };
 
-fn describe_event(answer: Answer, signed: &SignedEvent) -> Answer {
-    let event = signed.event();
-    let answer = answer
-        .json_field("event_id", signed.id().to_string())
-        .field("type", event.r#type.clone())
-        .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
-        .field_as("severity", severity_name(event.severity_id), event.severity_id)
-        .field_as("confidence", format_bp(event.confidence_bp), event.confidence_bp)
-        .field_as("seq", event.seq.to_string(), event.seq)
-        .field_as("created at", utc_from_ms(event.created_at_ms), event.created_at_ms)
-        .field("marking", marking(event))
-        .field_as("payload", payload(event), event.payload.len());
-    let answer = with_content(answer, event);
-    let hops = event.custody.len();
-    if hops == 0 { answer } else { answer.field("custody", format!("{}, not checked", plural(hops, "hop"))) }
-}
-
-fn payload(event: &Event) -> String {
-    let encrypted = if event.encryption.is_some() { ", encrypted" } else { "" };
-    let kind = if event.content_type.is_empty() { "" } else { &event.content_type };
-    format!("{} bytes {kind}{encrypted}", event.payload.len()).trim_end().to_owned()
-}
-
-fn marking(event: &Event) -> String {
-    match Tlp::try_from(event.tlp) {
-        Ok(Tlp::Unspecified) | Err(_) => "none".to_owned(),
-        Ok(tlp) => tlp.as_str_name().replacen("TLP_", "TLP:", 1).replace('_', "+"),
-    }
+    let encrypted = if event.encrypted { ", encrypted" } else { "" };
+    let hops = details.custody.len();
+    let answer = Answer::new(headline(format!("event {}", event.id)))
+        .field("type", &event.r#type)
+        .field("subject", subject(event))
+        .field("severity", severity_name(event.severity_id))
+        .field("confidence", format_bp(event.confidence_bp))
+        .field("seq", event.seq.to_string())
+        .optional("created at", event.created_at)
+        .field("marking", event.tlp.as_ref().map_or("none".into(), |tlp| format!("TLP:{tlp}")))
+        .field(
+            "payload",
+            format!("{} bytes {}{encrypted}", event.payload.len(), event.content_type()).trim_end(),
+        )
+        .optional("custody", (hops > 0).then(|| format!("{}, not checked", plural(hops, "hop"))));
+    with_signer(with_content(answer, event, &details)).of(event)
 }

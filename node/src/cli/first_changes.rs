@@ -5,9 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use cybermesh_executor::policy::Policy;
-use cybermesh_executor::rows::{Mode, Policies};
 use cybermesh_keys::KeySet;
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::{Mode, Policies};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::pb::control::v1::SetPolicy;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cybermesh_answers::{ms, optional, pb};
 use cybermesh_client::{Channels, Cluster, Endpoint, Endpoints};
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::consensus::Decision;
@@ -14,6 +15,7 @@ use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
 use cybermesh_service::tls::TlsSettings;
 use cybermesh_service::{Failure, files};
 
+use super::output::Answer;
 use super::output::note_dev;
 use crate::local::pointer;
 
@@ -177,12 +179,35 @@ impl NodeArgs {
     }
 }
 
-/// Formats the height, time and age of a decision. The age matters because no proof excludes a newer
-/// decision.
+/// Describes the height of a proof, with its age.
 pub(super) fn as_of(decision: &Decision) -> String {
-    let made_ms = decision.time_us.get() / 1000;
-    let age = now_ms().saturating_sub(made_ms);
-    format!("height {}, {} ({} ago)", decision.height, utc_from_ms(made_ms), format_duration(age))
+    height_and_age(decision.height.get(), decision.time_us.get() / 1000)
+}
+
+fn height_and_age(height: u64, made_ms: u64) -> String {
+    format!(
+        "height {height}, {} ({} ago)",
+        utc_from_ms(made_ms),
+        format_duration(now_ms().saturating_sub(made_ms))
+    )
+}
+
+/// Adds the proven height of an answer.
+pub(super) fn with_height(answer: Answer, as_of: Option<&pb::AsOf>) -> Answer {
+    answer.optional("proven", as_of.map(|as_of| height_and_age(as_of.height, ms(as_of.time))))
+}
+
+/// Adds the proven height of a list, and the scopes for which no row is missing from it.
+pub(super) fn with_proof(answer: Answer, as_of: Option<&pb::AsOf>, scope: Option<&str>) -> Answer {
+    let complete = as_of.map(|as_of| match (scope, as_of.tenants.as_slice()) {
+        (Some(path), _) if path.contains('/') => format!("scope {path}"),
+        _ if as_of.all_tenants => "every tenant".into(),
+        (_, []) => "the scope *".into(),
+        (_, [tenant]) => format!("tenant {tenant}"),
+        (_, tenants) => format!("tenants {}", tenants.join(", ")),
+    });
+    let withheld = as_of.and_then(|as_of| optional(&as_of.withheld.join(", ")));
+    with_height(answer, as_of).optional("complete for", complete).optional("not readable", withheld)
 }
 
 /// Reads `endpoints.json` in a folder.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use cybermesh_client::Client;
-use cybermesh_client::producers::FINDING_URN;
-use cybermesh_executor::policy::DAY_MS;
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, keys};
-use cybermesh_executor::subject::Subject;
-use cybermesh_executor::winner::overrides;
+use cybermesh_model::policy::DAY_MS;
+use cybermesh_model::rows::{Origin, RuleAction, RuleRow, keys};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::winner::overrides;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::event_type::FINDING_URN;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::format_duration;
@@ -168,7 +168,7 @@ pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, F
             answer = answer.field("warning", warning);
         }
         let Some(rule) = stronger else { return Ok(answer) };
-        Ok(answer.field("your rule", created).field("overridden by", describe_rule(&rule)))
+        Ok(answer.field("your rule", created).field("overridden by", describe_rule(&(&rule).into())))
     })
 }
 
@@ -187,8 +187,10 @@ pub(super) fn approve(Approve { target, id, action, scope, operator }: &Approve)
         let mut sender = operator.connect().await?;
         let mut payload = scope.payload("approved", &sender);
         let subject = target.persons.subject(subject, Some(&payload.scope), None)?;
-        let mut found = sender.proposals(&subject, &payload.scope).await?;
-        found.retain(|proposal| id.as_ref().is_none_or(|id| *id == proposals::short_id(proposal)));
+        let mut found = sender.proposals(&subject, &payload.scope).await?.pending_rules;
+        found.retain(|proposal| {
+            id.as_ref().is_none_or(|id| *id == proposals::short_id(proposal) || *id == proposal.id)
+        });
         found.retain(|proposal| action.as_ref().is_none_or(|action| action == proposals::action(proposal)));
         let [proposal] = found.as_slice() else {
             let name = format!("{} for {}", subject.value, scope_label(&payload.scope));
@@ -198,11 +200,11 @@ pub(super) fn approve(Approve { target, id, action, scope, operator }: &Approve)
                 count => Failure::usage(format!("{name} has {count} proposals"), remedy),
             });
         };
-        payload.action = u8::from(proposal.rule.action).into();
-        payload.proposal = proposal.id().as_bytes().to_vec();
+        payload.action = proposals::rule(proposal).action;
+        payload.proposal = outcome::identity(&proposal.id)?.0.as_bytes().to_vec();
         let done = format!("approved: {}", proposals::effect(proposal));
         let answer = sender.request(None, &subject, &payload, done).await?;
-        proposals::with_table(&mut sender.client, answer, &found).await
+        Ok(proposals::with_table(answer, &found))
     })
 }
 
@@ -227,7 +229,7 @@ pub(super) fn lift(arguments: &Lift) -> Result<Answer, Failure> {
         .await;
         let answer = sender.request(None, &subject, &payload, done).await?;
         let Some(rule) = remaining else { return Ok(answer) };
-        Ok(answer.field("still in force", describe_rule(&rule)))
+        Ok(answer.field("still in force", describe_rule(&(&rule).into())))
     })
 }
 
@@ -301,7 +303,11 @@ async fn only_rule(
 ) -> Result<RuleAction, Failure> {
     let mut found = match sender.proposals(subject, scope).await {
         Err(failure) if failure.exit == Exit::Access => Vec::new(),
-        proposals => proposals?.iter().map(|proposal| proposal.rule.action).collect(),
+        list => list?
+            .pending_rules
+            .iter()
+            .flat_map(|pending| RuleAction::try_from(proposals::rule(pending).action as u8))
+            .collect(),
     };
     for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
         for &origin in Origin::ALL {

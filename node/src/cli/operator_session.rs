@@ -4,11 +4,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cybermesh_answers::{ms, pb};
 use cybermesh_client::{Client, Cluster, ProvenItem, next_seq};
-use cybermesh_executor::policy::DAY_MS;
-use cybermesh_executor::rows::{ProducerId, Proposal, RuleAction};
-use cybermesh_executor::subject::Subject;
 use cybermesh_keys::Signer as _;
+use cybermesh_model::policy::DAY_MS;
+use cybermesh_model::rows::{ProducerId, RuleAction};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
@@ -89,9 +90,15 @@ impl OperatorSession {
         &mut self,
         subject: &Subject,
         scope: &str,
-    ) -> Result<Vec<Proposal>, Failure> {
-        let mut found = self.client.proposals(Some(scope)).await?.proposals;
-        found.retain(|proposal| proposal.rule.subject == *subject && proposal.rule.scope.as_str() == scope);
+    ) -> Result<pb::PendingRuleList, Failure> {
+        let mut found = self
+            .client
+            .ask_all(pb::ListPendingRulesRequest { tenant: scope.into(), ..Default::default() })
+            .await?;
+        let wanted = [subject.kind.as_str(), subject.value.as_str(), scope];
+        found.pending_rules.retain(|pending| {
+            pending.rule.iter().any(|rule| [&rule.kind, &rule.value, &rule.scope] == wanted)
+        });
         Ok(found)
     }
 
@@ -128,20 +135,20 @@ impl OperatorSession {
         request: &ProvenItem,
         subject: &Subject,
         scope: &str,
-    ) -> Result<Option<Proposal>, Failure> {
+    ) -> Result<Option<pb::PendingRule>, Failure> {
         let lags = || Failure::not_found("the node has not reached the request's height");
         self.client.item(request.verified.item, LAG_MS).await?.ok_or_else(lags)?;
         let kid = self.producer.keys.key_list().kid();
         let expires_ms = (request.verified.time_us.get() / 1000).saturating_add(DAY_MS);
-        let is_own = |proposal: &Proposal| proposal.rule.by == Some(kid) && proposal.expires_ms == expires_ms;
-        let found = self.client.proposals(Some(scope)).await?;
+        let is_own = |pending: &pb::PendingRule| {
+            proposals::rule(pending).by == Some(kid.to_string()) && ms(pending.expires_at) == expires_ms
+        };
+        let found = self.proposals(subject, scope).await?;
         // An older state would hide the proposal.
-        if found.decision.height < request.verified.height {
+        if found.as_of.unwrap_or_default().height < request.verified.height.get() {
             return Err(lags());
         }
-        let is_about =
-            |proposal: &Proposal| proposal.rule.subject == *subject && proposal.rule.scope.as_str() == scope;
-        Ok(found.proposals.into_iter().filter(is_about).find(is_own))
+        Ok(found.pending_rules.into_iter().find(is_own))
     }
 
     /// Sends an event. The answer begins with `done` if the event was applied.

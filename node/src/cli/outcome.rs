@@ -5,27 +5,28 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use cybermesh_answers::{format_bp, pb};
 use cybermesh_client::{Client, Cluster, ProvenItem, Sent, send};
-use cybermesh_executor::score::{ReviewStatus as FindingVerdict, decayed};
-use cybermesh_executor::subject::Subject;
 use cybermesh_ingest::dlq_entry::{INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::receipt::Receipt as EncodedReceipt;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};
+use cybermesh_proto::{Code, Digest, ItemId, Refusal};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::Assurance;
 
-use super::agent_rows::{with_content, with_migration};
+use super::agent_rows::{subject, with_content};
 use super::decrypt::Decryption;
 use super::dlq;
+use super::nodes::with_height;
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::Answer;
-use super::rows::{Owners, Score, format_bp, scores};
+use super::rule_rows::about;
 
 /// `--within` is capped at one year, so that the deadline cannot overflow the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
@@ -217,8 +218,8 @@ pub(super) fn why(arguments: &Why) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let id = identity(&arguments.event)?;
     let decided = block_on(cluster.query(async |mut client| {
-        let proven = find(&mut client, id).await?;
-        Ok((decided(&mut client, &proven, id).await?, proven))
+        let (item, proven) = client.event(id).await?;
+        Ok((decided(&mut client, describe(&proven), &item).await?.of(&item), proven))
     }));
     let failure = match decided {
         Err(failure) if failure.exit == Exit::NotFound && arguments.brokers.are_known(&cluster) => failure,
@@ -253,26 +254,39 @@ fn denial(brokers: &BrokerArgs, cluster: &Cluster, id: ItemId) -> String {
     }
 }
 
-/// Describes the outcome of a decided event and its weight.
-async fn decided(client: &mut Client, proven: &ProvenItem, id: ItemId) -> Result<Answer, Failure> {
-    let answer = describe(proven);
-    let Some(signed) = proven.item.event() else { return Ok(answer) };
-    let (event, kid) = (signed.event(), signed.producer());
-    // The outcome is worth showing even if the client may not read the key.
-    let owner = Owners::default().read(client, kid).await;
-    let producer = owner.map_or_else(|_| kid.to_string(), |owner| format!("{owner} ({kid})"));
-    let answer = answer
-        .field("type", event.r#type.clone())
-        .field("subject", format!("{} {}", event.entity_kind, event.entity_value))
-        .field_as("producer", producer, kid.to_string());
-    let answer = with_migration(with_content(answer, event), &signed);
-    match Subject::parse(&event.entity_kind, &event.entity_value).filter(|subject| subject.kind().has_score())
-    {
-        Some(subject) if proven.verified.outcome.class() == Class::Final => {
-            weight(client, answer, &event.tenant, &subject, id).await
-        }
-        _ => Ok(answer),
+/// Adds the content of an event, and its weight in the score of its subject.
+async fn decided(client: &mut Client, answer: Answer, item: &pb::Item) -> Result<Answer, Failure> {
+    let Some((event, details)) = item.event.as_ref().zip(item.details.as_ref()) else { return Ok(answer) };
+    let producer = format!("{} ({})", item.producer_name(), event.producer);
+    let answer =
+        answer.field("type", &event.r#type).field("subject", subject(event)).field("producer", producer);
+    let answer = with_content(answer, event, details);
+
+    let is_final = item.outcome.as_ref().is_some_and(|outcome| outcome.is_final);
+    let scored = Subject::parse(&event.entity_kind, &event.entity_value)
+        .filter(|subject| is_final && subject.kind().has_score());
+    let Some(scored) = scored else { return Ok(answer) };
+    match client.ask(about(&scored, Some(&event.tenant))).await {
+        Err(failure) if matches!(failure.exit, Exit::Access | Exit::NotFound) => Ok(answer),
+        subject => Ok(with_weight(answer, &subject?, &event.id)),
     }
+}
+
+fn with_weight(answer: Answer, subject: &pb::Subject, id: &str) -> Answer {
+    let answer = with_height(answer, subject.as_of.as_ref());
+    let score = subject.scores.first().cloned().unwrap_or_default();
+    let Some(found) = score.findings.iter().find(|finding| finding.event == id) else {
+        return answer.field("weighs", "nothing in its subject's score");
+    };
+    let (left, verdict) = match found.verdict() {
+        pb::Verdict::Unspecified => (format_bp(found.current_bp), "no analyst has judged it"),
+        pb::Verdict::Confirmed => (format_bp(found.current_bp), "an analyst confirmed it"),
+        pb::Verdict::Refuted => ("nothing".into(), "an analyst refuted it"),
+        pb::Verdict::FalsePositive => ("nothing".into(), "an analyst called it a false positive"),
+    };
+    answer
+        .field("weighs", format!("{left} in its subject's score of {}", format_bp(score.score_bp)))
+        .field("verdict", verdict)
 }
 
 /// Returns the item's event or, for a redrive, the redriven event.
@@ -280,33 +294,6 @@ pub(super) fn event_of(proven: &ProvenItem) -> Result<Option<SignedEvent>, Failu
     let Item::Event(bytes) = &proven.item else { return Ok(proven.redriven.clone()) };
     let event = SignedEvent::decode(bytes.as_slice());
     event.map(Some).map_err(|refusal| Failure::refused("cannot decode the decided event", refusal))
-}
-
-/// Adds the event's current contribution to the score of its subject, if the client may read that score.
-async fn weight(
-    client: &mut Client,
-    answer: Answer,
-    tenant: &str,
-    subject: &Subject,
-    id: ItemId,
-) -> Result<Answer, Failure> {
-    let scores = client.at_one_height(async |client| scores(client, subject, Some(tenant), 0).await).await?;
-    let Some(score) = scores.into_iter().find(Score::is_in_use) else { return Ok(answer) };
-    let Some(found) = score.record.contributions.iter().find(|finding| finding.event == id) else {
-        return Ok(answer.field("weighs", "nothing in its subject's score").field("as of", score.as_of));
-    };
-    let left = decayed(found.weight, score.now_ms.saturating_sub(found.at_ms), score.parameters.half_life_ms);
-    let left = if found.verdict.refutes() { "nothing".to_owned() } else { format_bp(left) };
-    let verdict = match found.verdict {
-        FindingVerdict::None => "no analyst has judged it",
-        FindingVerdict::Confirmed => "an analyst confirmed it",
-        FindingVerdict::Refuted => "an analyst refuted it",
-        FindingVerdict::FalsePositive => "an analyst called it a false positive",
-    };
-    Ok(answer
-        .field("weighs", format!("{left} in its subject's score of {}", format_bp(score.basis_points())))
-        .field("verdict", verdict)
-        .field("as of", score.as_of))
 }
 
 pub(super) async fn find(client: &mut Client, id: ItemId) -> Result<ProvenItem, Failure> {
@@ -344,15 +331,8 @@ pub(super) fn with_id(answer: Answer, kind: ItemKind, id: ItemId) -> Answer {
     if kind == ItemKind::Event { answer.json_field("event_id", id.to_string()) } else { answer }
 }
 
-const fn is_applied(outcome: Code) -> bool {
-    matches!(
-        outcome,
-        Code::EventApplied
-            | Code::EventAppliedLate
-            | Code::AgentApplied
-            | Code::GovernanceApplied
-            | Code::RedriveApplied
-    )
+fn is_applied(outcome: Code) -> bool {
+    pb::Outcome::new(outcome.number().into()).applied
 }
 
 pub(super) fn describe(proven: &ProvenItem) -> Answer {

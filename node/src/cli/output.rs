@@ -10,6 +10,8 @@ use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use serde_json::{Map, Value, json};
 
+pub(super) use cybermesh_answers::plural;
+
 pub(super) use super::table::{Format, printable};
 use super::table::{Table, field_name, write_out};
 
@@ -23,6 +25,8 @@ pub(super) struct Answer {
     fields: Vec<(&'static str, String, Value)>,
     /// Fields that appear only in JSON.
     json_fields: Map<String, Value>,
+    /// With an answer type: the number of leading fields that only the text has.
+    text_fields: Option<usize>,
     /// The lines of a file, which follow the fields.
     document: String,
     tables: Vec<Table>,
@@ -38,6 +42,7 @@ impl Answer {
             headline: headline.into(),
             fields: Vec::new(),
             json_fields: Map::new(),
+            text_fields: None,
             document: String::new(),
             tables: Vec::new(),
             ending: String::new(),
@@ -74,6 +79,20 @@ impl Answer {
         self
     }
 
+    /// Makes an answer type the JSON output. Only the fields that follow this call are added to it.
+    pub(super) fn of(self, answer: &impl serde::Serialize) -> Self {
+        let json_fields = if let Value::Object(members) = json!(answer) { members } else { Map::new() };
+        Self { json_fields, text_fields: Some(self.fields.len()), ..self }
+    }
+
+    /// Adds a field, if it has a value.
+    pub(super) fn optional(self, name: &'static str, text: Option<impl ToString>) -> Self {
+        match text {
+            Some(text) => self.field(name, text.to_string()),
+            None => self,
+        }
+    }
+
     /// Adds the text of a file, which JSON has under `name`.
     pub(super) fn document(self, name: &'static str, text: String) -> Self {
         Self { document: format!("\n{text}"), ..self.json_field(name, text) }
@@ -88,6 +107,20 @@ impl Answer {
     pub(super) fn table(self, name: &'static str, columns: &[&'static str], rows: Vec<Vec<String>>) -> Self {
         let rows = rows.into_iter().map(|row| row.into_iter().map(Value::String).collect());
         self.list(Table::new(name, columns, &[], rows.collect()))
+    }
+
+    /// Adds the list of an answer type, with a line for each entry. JSON lines have the entries themselves.
+    pub(super) fn entries<T: serde::Serialize>(
+        self,
+        name: &'static str,
+        columns: &[&'static str],
+        entries: &[T],
+        line: impl Fn(&T) -> Vec<String>,
+    ) -> Self {
+        let rows = entries.iter().map(|entry| line(entry).into_iter().map(Value::String).collect());
+        let mut table = Table::new(name, columns, &[], rows.collect());
+        table.entries = Some(entries.iter().map(|entry| json!(entry)).collect());
+        self.list(table)
     }
 
     /// Adds a table whose cells are JSON values. CSV and JSON lines have only the first table of an answer.
@@ -117,6 +150,11 @@ impl Answer {
         match (format, self.tables.first()) {
             (Format::Table, _) => write_out(&self.to_text()),
             (Format::Json, _) => write_out(&format!("{}\n", self.to_json())),
+            (Format::Jsonl, list)
+                if self.text_fields.is_some() && list.is_none_or(|list| list.entries.is_none()) =>
+            {
+                self.print(Format::Json)
+            }
             (Format::Csv | Format::Jsonl, Some(list)) => {
                 write_out(&list.to_lines(format))?;
                 eprint!("{}{}", self.head(), printable_lines(&self.ending));
@@ -147,12 +185,15 @@ impl Answer {
     /// The answer as one JSON object.
     pub(super) fn to_json(&self) -> Value {
         let mut object = self.json_fields.clone();
-        object.insert("result".into(), self.headline.clone().into());
-        for (name, _, value) in &self.fields {
+        if self.text_fields.is_none() {
+            object.insert("result".into(), self.headline.clone().into());
+        }
+        for (name, _, value) in self.fields.iter().skip(self.text_fields.unwrap_or(0)) {
             object.insert(field_name(name), value.clone());
         }
-        for table in &self.tables {
-            object.insert(field_name(table.name), table.objects().collect());
+        for table in self.tables.iter().filter(|table| self.text_fields.is_none() || table.entries.is_some())
+        {
+            object.insert(field_name(table.name), table.objects().into());
         }
         Value::Object(object)
     }
@@ -200,11 +241,9 @@ pub(super) fn note_dev(folder: &Path) {
     }
 }
 
-/// Formats a count with a regular noun: `1 rule`, `2 rules`.
-pub(super) fn plural(count: impl std::fmt::Display, noun: &str) -> String {
-    let count = count.to_string();
-    let suffix = if count == "1" { "" } else { "s" };
-    format!("{count} {noun}{suffix}")
+/// Formats the cell of an optional value.
+pub(super) fn shown(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "–".into(), |value| value.to_string())
 }
 
 /// Returns the name of an event's severity.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_executor::subject::{Kind, Subject};
+use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_proto::reader::is_pseudonym;
 use cybermesh_proto::scope::{is_tenant, tenant_of};
 use cybermesh_service::credentials::read_text;

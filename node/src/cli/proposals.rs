@@ -1,66 +1,62 @@
-//! Finds and formats proposals, the rules that bind no agent until an operator approves them.
+//! Formats pending rules, which bind no agent until an operator approves them.
 
-use cybermesh_client::Client;
-use cybermesh_executor::rows::{Held, Proposal};
-use cybermesh_executor::subject::Kind;
-use cybermesh_service::Failure;
-use cybermesh_service::time::{format_duration, utc_from_ms};
+use cybermesh_answers::json::names::ruleaction;
+use cybermesh_answers::{ms, pb};
+use cybermesh_service::time::format_duration;
 
-use super::output::Answer;
-use super::rows::Owners;
+use super::output::{Answer, shown};
 use super::rule_rows::{creator, describe_rule, reason};
 
-/// Returns the first 16 hex digits of a proposal's id, too many for a forged proposal to match.
-pub(super) fn short_id(proposal: &Proposal) -> String {
-    proposal.id().to_string().chars().take(16).collect()
+pub(super) fn rule(pending: &pb::PendingRule) -> pb::Rule {
+    pending.rule.clone().unwrap_or_default()
+}
+
+/// Returns the first 16 hex digits of the id, too many for a forged proposal to match.
+pub(super) fn short_id(pending: &pb::PendingRule) -> String {
+    format!("{:.16}", pending.id)
 }
 
 /// Describes the effect of an approval.
-pub(super) fn effect(Proposal { rule, held, .. }: &Proposal) -> String {
-    if *held == Held::Lift {
-        return format!("lift {}", describe_rule(rule));
+pub(super) fn effect(pending: &pb::PendingRule) -> String {
+    let rule = rule(pending);
+    if pending.lifts {
+        return format!("lift {}", describe_rule(&rule));
     }
-    format!(
-        "{}, lasting {}",
-        describe_rule(rule),
-        format_duration(rule.expires_ms.saturating_sub(rule.made_ms))
-    )
+    let lifetime = format_duration(ms(rule.expires_at).saturating_sub(ms(rule.made_at)));
+    format!("{}, lasting {lifetime}", describe_rule(&rule))
 }
 
 /// Returns the word for what an approval does.
-pub(super) fn action(Proposal { rule, held, .. }: &Proposal) -> &'static str {
-    if *held == Held::Lift { "lift" } else { rule.action.name() }
+pub(super) fn action(pending: &pb::PendingRule) -> &'static str {
+    if pending.lifts { "lift" } else { ruleaction::of(rule(pending).action) }
 }
 
-/// Returns the command that approves exactly this proposal.
-pub(super) fn approve_command(proposal: &Proposal) -> String {
-    let subject = &proposal.rule.subject;
+/// Returns the command that approves exactly this rule.
+pub(super) fn approve_command(pending: &pb::PendingRule) -> String {
+    let pb::Rule { kind, value, scope, .. } = rule(pending);
     let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
-    let target = match subject.kind() {
-        Kind::Ip | Kind::Cidr => subject.value.to_string(),
-        _ => format!("--kind {} -- {}", quoted(subject.kind.as_str()), quoted(subject.value.as_str())),
+    let target = match kind.as_str() {
+        "ip" | "cidr" => value,
+        _ => format!("--kind {} -- {}", quoted(&kind), quoted(&value)),
     };
-    let scope = quoted(proposal.rule.scope.as_str());
-    format!("cybermesh rule approve --id {} --scope {scope} {target}", short_id(proposal))
+    format!("cybermesh rule approve --id {} --scope {} {target}", short_id(pending), quoted(&scope))
 }
 
-/// Adds a table of proposals, which names the owner of each proposing key.
-pub(super) async fn with_table(
-    client: &mut Client,
-    answer: Answer,
-    proposals: &[Proposal],
-) -> Result<Answer, Failure> {
-    let owners = Owners::of(client, proposals.iter().map(|proposal| &proposal.rule)).await?;
-    let mut lines = Vec::new();
-    for proposal in proposals {
-        let Proposal { rule, held, expires_ms } = proposal;
-        let by = creator(rule, &owners);
-        let (id, ends) = (short_id(proposal), utc_from_ms(*expires_ms));
-        lines.push(vec![id, effect(proposal), held.name().into(), by, ends, reason(rule)]);
-    }
-    Ok(answer.table(
-        "proposals",
+pub(super) fn with_table(answer: Answer, all: &[pb::PendingRule]) -> Answer {
+    answer.entries(
+        "pending rules",
         &["id", "proposal", "because", "proposed by", "open until", "reason"],
-        lines,
-    ))
+        all,
+        |pending| {
+            let rule = rule(pending);
+            vec![
+                short_id(pending),
+                effect(pending),
+                pending.held.clone(),
+                creator(&rule),
+                shown(pending.expires_at),
+                reason(&rule),
+            ]
+        },
+    )
 }

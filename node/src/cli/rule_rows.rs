@@ -3,20 +3,21 @@
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_client::{Client, ProvenRules};
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow};
-use cybermesh_executor::subject::Subject;
-use cybermesh_executor::winner::ranked;
+use cybermesh_answers::json::names::ruleaction;
+use cybermesh_answers::{ms, pb, with_percent};
+use cybermesh_client::Client;
+use cybermesh_model::rows::{RuleAction, RuleRow};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::winner::matches;
+use cybermesh_model::winner::ranked;
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::scope::{binds, is_scope, is_tenant, tenant_of};
+use cybermesh_proto::scope::{binds, is_scope, is_tenant};
 use cybermesh_service::Failure;
-use cybermesh_service::time::{format_duration, utc_from_ms};
+use cybermesh_service::time::format_duration;
 use tokio::time::timeout;
 
-use super::nodes::as_of;
-use super::output::Answer;
+use super::output::shown;
 use super::person::{PERSON, PersonsArg};
-use super::rows::{Owners, format_bp};
 
 /// A hint delays an operator's request by at most 5 s, however many rules the chain has.
 pub(super) const HINT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,10 +47,8 @@ impl Target {
 
 /// Parses a subject. Without a `kind`, the subject is an address, a prefix, a host or `person:NAME`.
 pub(super) fn parse_subject(text: &str, kind: Option<&str>) -> Result<Subject, Failure> {
-    let guess = if text.contains('/') { "cidr" } else { "host" };
-    let guess = if text.starts_with(PERSON) { "user" } else { guess };
-    let subject = Subject::parse(kind.unwrap_or(guess), text);
-    subject.ok_or_else(|| {
+    let guess = if text.starts_with(PERSON) { "user" } else { "" };
+    cybermesh_answers::parse_subject(text, kind.unwrap_or(guess)).map_err(|_| {
         let kind = kind.unwrap_or("address, prefix or host name");
         Failure::usage(
             format!("{text} is not a valid {kind}"),
@@ -76,25 +75,14 @@ pub(super) fn parse_one_tenant(text: &str) -> Result<String, &'static str> {
     Err("a tenant's name has 1 to 64 printable ASCII characters, contains no `/`, and is not `*`")
 }
 
-/// Adds the proven height of a list, and the scopes for which the list is complete.
-pub(super) fn with_proof(answer: Answer, list: &ProvenRules) -> Answer {
-    let complete = match &list.path {
-        Some(path) => scope_label(path),
-        None => complete_for(&list.tenants, list.has_every_tenant),
-    };
-    answer
-        .field("proven", as_of(&list.decision))
-        .json_field("height", list.decision.height.get())
-        .field("complete for", complete)
-}
-
-/// Names the tenants for which no row is missing from a list.
-pub(super) fn complete_for(tenants: &[String], has_every_tenant: bool) -> String {
-    match tenants {
-        _ if has_every_tenant => "every tenant".into(),
-        [] => "the scope *".into(),
-        [tenant] => format!("tenant {tenant}"),
-        tenants => format!("tenants {}", tenants.join(", ")),
+/// Returns the question about a subject in a scope.
+pub(super) fn about(subject: &Subject, scope: Option<&str>) -> pb::GetSubjectRequest {
+    let tenant = scope.unwrap_or_default().into();
+    pb::GetSubjectRequest {
+        tenant,
+        subject: subject.value.to_string(),
+        kind: subject.kind.to_string(),
+        ..Default::default()
     }
 }
 
@@ -108,80 +96,67 @@ pub(super) async fn strongest(
 ) -> Option<RuleRow> {
     // The scope `*` meets the rules of every tenant.
     let path = if scope == ALL_TENANTS { None } else { Some(scope) };
-    let list = timeout(HINT_TIMEOUT, client.rules(path)).await.ok()?.ok()?;
-    let rules = list.matching(subject).filter(|rule| rule.action == RuleAction::Suspend || wanted(rule));
-    ranked(rules, path, list.decision.time_us.get() / 1000).first().copied().cloned()
-}
-
-/// Describes a rule with its scope.
-pub(super) fn summary(rule: &RuleRow) -> String {
-    format!("{} {}, for {}", rule.action.name(), subject_label(rule), scope_label(rule.scope.as_str()))
-}
-
-/// Describes a rule with its scope and its priority.
-pub(super) fn describe_rule(rule: &RuleRow) -> String {
-    format!("{}, priority {}", summary(rule), rule.priority)
+    let found = client.read(|state| {
+        let rules = state.rules(path, &|rule| {
+            matches(rule, subject) && (rule.action == RuleAction::Suspend || wanted(rule))
+        })?;
+        Ok(ranked(&rules, path, state.now_ms).first().copied().cloned())
+    });
+    timeout(HINT_TIMEOUT, found).await.ok()?.ok()?
 }
 
 /// Returns whether a scope provably binds no agent. The result is only a hint, like that of [`strongest`].
 pub(super) async fn binds_no_agent(client: &mut Client, scope: &str) -> bool {
-    let agents = async {
-        let (decision, _) = client.tenants_with(Some(scope)).await?;
-        client.agents(tenant_of(scope), &decision).await
-    };
-    let Ok(Ok(agents)) = timeout(HINT_TIMEOUT, agents).await else { return false };
-    !agents.iter().any(|agent| binds(scope, agent.peer.path.as_str()))
+    let first =
+        client.ask(pb::ListAgentsRequest { tenant: scope.into(), page_size: 1, ..Default::default() });
+    matches!(timeout(HINT_TIMEOUT, first).await, Ok(Ok(list)) if list.agents.is_empty())
 }
 
 /// Describes a kill switch of a wider scope that also binds `scope`. The text is only a hint.
 pub(super) async fn wider_switch(client: &mut Client, scope: &str) -> Option<String> {
-    let list = timeout(HINT_TIMEOUT, client.rules(Some(scope))).await.ok()?.ok()?;
-    let is_wider = |switch: &&RuleRow| switch.scope.as_str() != scope && binds(switch.scope.as_str(), scope);
-    switches(&list).into_iter().find(is_wider).map(|switch| describe_switch(switch, &list))
+    let first = client.ask(pb::ListRulesRequest { tenant: scope.into(), page_size: 1, ..Default::default() });
+    let list = timeout(HINT_TIMEOUT, first).await.ok()?.ok()?;
+    let switch =
+        list.kill_switches.iter().find(|switch| switch.scope != scope && binds(&switch.scope, scope))?;
+    Some(describe_switch(switch, list.as_of.as_ref()))
 }
 
-/// Returns the kill switches of a list that have not expired.
-pub(super) fn switches(list: &ProvenRules) -> Vec<&RuleRow> {
-    let now_ms = list.decision.time_us.get() / 1000;
-    list.rules.iter().filter(|rule| rule.action == RuleAction::Suspend && rule.expires_ms > now_ms).collect()
+/// Describes a rule with its scope.
+pub(super) fn summary(rule: &pb::Rule) -> String {
+    format!("{} {}, for {}", ruleaction::of(rule.action), subject_label(rule), scope_label(&rule.scope))
 }
 
-/// Returns the switches that take `rule` from at least one path.
-pub(super) fn suspending<'a>(switches: &[&'a RuleRow], rule: &RuleRow, now_ms: u64) -> Vec<&'a RuleRow> {
-    let suspends = |switch: &&RuleRow| {
-        let paths = [Some(rule.scope.as_str()), Some(switch.scope.as_str())];
-        paths.into_iter().any(|path| ranked([rule], path, now_ms) != ranked([rule, *switch], path, now_ms))
-    };
-    switches.iter().copied().filter(suspends).collect()
+/// Describes a rule with its scope and its priority.
+pub(super) fn describe_rule(rule: &pb::Rule) -> String {
+    format!("{}, priority {}", summary(rule), rule.priority)
 }
 
-pub(super) fn describe_switch(switch: &RuleRow, list: &ProvenRules) -> String {
-    let until = until(switch, list.decision.time_us.get() / 1000);
-    format!("the kill switch for {}, until {until}", scope_label(switch.scope.as_str()))
+pub(super) fn describe_switch(switch: &pb::Rule, as_of: Option<&pb::AsOf>) -> String {
+    format!("the kill switch for {}, until {}", scope_label(&switch.scope), until(switch, as_of))
 }
 
 /// The columns of [`line()`].
-pub(super) const COLUMNS: [&str; 7] = ["subject", "action", "for", "priority", "made by", "until", "reason"];
+pub(super) const COLUMNS: [&str; 8] =
+    ["subject", "action", "for", "priority", "made by", "until", "reason", "suspended for"];
 
-pub(super) fn line(rule: &RuleRow, owners: &Owners) -> Vec<String> {
-    let action = rule.action.name().to_owned();
-    let priority = rule.priority.to_string();
+pub(super) fn line(rule: &pb::Rule) -> Vec<String> {
     vec![
         subject_label(rule),
-        action,
-        scope_label(rule.scope.as_str()),
-        priority,
-        creator(rule, owners),
-        utc_from_ms(rule.expires_ms),
+        ruleaction::of(rule.action).into(),
+        scope_label(&rule.scope),
+        rule.priority.to_string(),
+        creator(rule),
+        shown(rule.expires_at),
         reason(rule),
+        rule.suspended_for.join(", "),
     ]
 }
 
-pub(super) fn subject_label(rule: &RuleRow) -> String {
-    if rule.action == RuleAction::Suspend {
+pub(super) fn subject_label(rule: &pb::Rule) -> String {
+    if rule.action() == pb::RuleAction::Suspend {
         return "automatic rules".into();
     }
-    format!("{} {}", rule.subject.kind.as_str(), rule.subject.value.as_str())
+    format!("{} {}", rule.kind, rule.value)
 }
 
 pub(super) fn scope_label(scope: &str) -> String {
@@ -193,35 +168,21 @@ pub(super) fn scope_label(scope: &str) -> String {
 }
 
 /// Names the score, the policy or the operator behind a rule.
-pub(super) fn creator(rule: &RuleRow, owners: &Owners) -> String {
-    match (rule.origin, rule.by) {
-        (Origin::Score, _) => "the score of its subject".into(),
-        (Origin::Policy, _) => {
-            rule.cause.as_ref().map_or("a policy".into(), |cause| format!("policy {}", cause.policy))
-        }
-        (Origin::Requested, Some(kid)) => owners.name(kid),
-        (Origin::Requested, None) => "an operator".into(),
+pub(super) fn creator(rule: &pb::Rule) -> String {
+    match (rule.origin(), &rule.cause, &rule.by) {
+        (pb::RuleOrigin::Score, ..) => "the score of its subject".into(),
+        (pb::RuleOrigin::Policy, Some(cause), _) => format!("policy {}", cause.policy),
+        (pb::RuleOrigin::Policy, None, _) => "a policy".into(),
+        (.., Some(kid)) => rule.by_name.clone().unwrap_or_else(|| format!("key {kid:.16}")),
+        (.., None) => "an operator".into(),
     }
 }
 
-pub(super) fn reason(rule: &RuleRow) -> String {
-    let text = String::from_utf8_lossy(rule.reason.as_slice());
-    if rule.origin == Origin::Score { with_percent(&text) } else { text.into_owned() }
+pub(super) fn reason(rule: &pb::Rule) -> String {
+    if rule.origin() == pb::RuleOrigin::Score { with_percent(&rule.reason) } else { rule.reason.clone() }
 }
 
-/// Rewrites the chain's `score 9639 of 10000, …` in the format of all other scores.
-pub(super) fn with_percent(reason: &str) -> String {
-    let parts = reason.strip_prefix("score ").and_then(|rest| rest.split_once(" of 10000"));
-    match parts.map(|(score, rest)| (score.parse::<u16>(), rest)) {
-        Some((Ok(score), rest)) => format!("score {}{rest}", format_bp(score)),
-        _ => reason.to_owned(),
-    }
-}
-
-pub(super) fn until(rule: &RuleRow, now_ms: u64) -> String {
-    format!(
-        "{} (in {})",
-        utc_from_ms(rule.expires_ms),
-        format_duration(rule.expires_ms.saturating_sub(now_ms))
-    )
+pub(super) fn until(rule: &pb::Rule, as_of: Option<&pb::AsOf>) -> String {
+    let left_ms = ms(rule.expires_at).saturating_sub(ms(as_of.and_then(|as_of| as_of.time)));
+    format!("{} (in {})", shown(rule.expires_at), format_duration(left_ms))
 }

@@ -36,6 +36,8 @@ pub(super) struct Table {
     /// The number of leading columns that aligned text has.
     shown: usize,
     rows: Vec<Vec<Value>>,
+    /// The entries of an answer type, which JSON has in place of the rows.
+    pub(super) entries: Option<Vec<Value>>,
     /// Whether standard output already has the header and earlier rows.
     is_continued: bool,
 }
@@ -48,15 +50,25 @@ impl Table {
         exported: &[&'static str],
         rows: Vec<Vec<Value>>,
     ) -> Self {
-        Self { name, columns: [shown, exported].concat(), shown: shown.len(), rows, is_continued: false }
+        Self {
+            name,
+            columns: [shown, exported].concat(),
+            shown: shown.len(),
+            rows,
+            entries: None,
+            is_continued: false,
+        }
     }
 
-    /// Adds a page of rows. CSV and JSON lines print the page at once, so an export of any size needs little memory.
-    pub(super) fn add_page(&mut self, rows: Vec<Vec<Value>>, format: Format) -> Result<(), Failure> {
+    /// Adds entries with their rows. CSV and JSON lines print the page at once, so an export of any size needs little memory.
+    pub(super) fn add_page(&mut self, page: Vec<(Value, Vec<Value>)>, format: Format) -> Result<(), Failure> {
+        let (entries, rows): (Vec<_>, Vec<_>) = page.into_iter().unzip();
+        self.entries.get_or_insert_default().extend(entries);
         self.rows.extend(rows);
         if matches!(format, Format::Csv | Format::Jsonl) {
             write_out(&self.to_lines(format))?;
             self.rows.clear();
+            self.entries = Some(Vec::new());
             self.is_continued = true;
         }
         if self.rows.len() > ROWS_MAX {
@@ -87,14 +99,15 @@ impl Table {
     }
 
     /// Returns one JSON object for each row.
-    pub(super) fn objects(&self) -> impl Iterator<Item = Value> {
-        self.rows.iter().map(|row| Value::Object(self.names().zip(row.iter().cloned()).collect()))
+    pub(super) fn objects(&self) -> Vec<Value> {
+        let rows = self.rows.iter().map(|row| Value::Object(self.names().zip(row.iter().cloned()).collect()));
+        self.entries.clone().unwrap_or_else(|| rows.collect())
     }
 
     /// Renders CSV, or else JSON lines.
     pub(super) fn to_lines(&self, format: Format) -> String {
         if format != Format::Csv {
-            return self.objects().map(|object| format!("{object}\n")).collect();
+            return self.objects().iter().map(|object| format!("{object}\n")).collect();
         }
         let mut lines = Vec::new();
         if !self.is_continued {
@@ -198,7 +211,7 @@ mod tests {
 
     #[test]
     fn list_beyond_the_memory_limit_asks_for_an_export() {
-        let failure = table().add_page(vec![Vec::new(); ROWS_MAX], Format::Json).unwrap_err();
+        let failure = table().add_page(vec![Default::default(); ROWS_MAX], Format::Json).unwrap_err();
         assert!(failure.next_step().contains("--output csv"));
     }
 }

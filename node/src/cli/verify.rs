@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use cybermesh_answers::pb;
 use cybermesh_keys::read_public_file;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::hash::sha256;
@@ -16,7 +17,7 @@ use cybermesh_verify::{
     Assurance, EpochMemory, ProducerCheck, PureRust, Trust, VerifiedReceipt, verify_receipt,
 };
 
-use super::agent_rows::{with_content, with_migration};
+use super::agent_rows::with_content;
 use super::nodes::parse_genesis;
 use super::output::Answer;
 use super::records::{self, Records};
@@ -96,10 +97,8 @@ fn check(arguments: &Receipt) -> Result<Answer, Failure> {
     if let Some(signed) =
         receipt.and_then(|receipt| receipt.leaf.item.event()).filter(|event| event.migrated().is_some())
     {
-        answer = with_migration(
-            with_content(answer.field("event", signed.id().to_string()), signed.event()),
-            &signed,
-        );
+        let event = pb::Event::from(&*signed);
+        answer = with_content(answer.field("event", &event.id), &event, &pb::EventDetails::new(&signed, 0));
     }
     let Some(path) = &arguments.memory else {
         return Ok(answer);

@@ -102,8 +102,9 @@ async fn attack(cluster: &LocalCluster, client: &mut Client, attacker: Ipv4Addr)
     let (log, subject) = (cluster.folder.join(LOG), attacker.to_string());
     let mut last: Option<Instant> = None;
     until("a rule", async || {
-        let rules = client.rules(None).await?.rules;
-        let rule = rules.iter().find(|rule| rule.subject.value.as_str() == subject);
+        let rules =
+            client.read(|state| state.rules(None, &|rule| rule.subject.value.as_str() == subject)).await?;
+        let rule = rules.first();
         if rule.is_none() && last.is_none_or(|last| last.elapsed() > ATTACK_INTERVAL) {
             last = Some(Instant::now());
             let line = alert(attacker) + "\n";

@@ -4,9 +4,9 @@ use std::num::NonZeroU32;
 
 use cybermesh_api::pb;
 use cybermesh_effects::system_items::revoke;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_fixtures::agents::remove_agent;
 use cybermesh_fixtures::cluster::members;
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_server::access::{AccessSettings, NodeName};

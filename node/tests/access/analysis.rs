@@ -1,8 +1,8 @@
 //! The lists of producers and of policies show a tenant its own figures, and none of other tenants.
 
 use cybermesh_effects::{Account, items, system_items};
-use cybermesh_executor::rows::Mode;
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
+use cybermesh_model::rows::Mode;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -26,7 +26,7 @@ fn finding(account: &Account, seq: u64, address: &str) -> Event {
 
 /// The detector of acme sends three findings, of which an analyst judges two. That of globex sends two findings.
 /// Returns the node, its client `local`, and a reader of globex.
-async fn start() -> (Node, Client, Client) {
+pub async fn start() -> (Node, Client, Client) {
     let mut node = Node::new();
     let [acme, globex] = ["acme", "globex"].map(account);
     let mut analyst = Account::new("alice", "acme", Role::Producer, &["Verdict.*"]).ed25519_only();
@@ -66,32 +66,42 @@ fn named<'a>(rows: &'a Value, field: &str, name: &str) -> &'a Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn producer_has_the_newest_verdict_of_each_finding_and_only_its_tenant_sees_it() {
     let (_node, local, reader) = start().await;
-    let all = local.get("/v1/producers").await.json().await;
-    let acme = named(&all["producers"], "name", "acme");
-    assert_eq!([&acme["confirmed"], &acme["refuted"], &acme["false_positives"]], [1, 0, 1], "{all}");
+    let all = local.get("/v1/detectors").await.json().await;
+    let acme = named(&all["detectors"], "name", "acme");
+    assert_eq!(
+        ["confirmed", "refuted", "false_positives"].map(|name| &acme["activity"][name]),
+        [1, 0, 1],
+        "{all}"
+    );
     assert!(acme["conduct_bp"].as_u64().unwrap() < 10_000, "{acme}");
     assert_eq!(acme["quota"], json!({"percent": 30, "limit": 10, "unit": "events", "period_ms": 86_400_000}));
 
-    let end = local.get(&format!("/v1/producers?from={}", "f".repeat(64))).await.json().await;
-    assert!(all["next"].is_null() && end["producers"].as_array().unwrap().is_empty(), "{end}");
-    let own = reader.get("/v1/producers").await.json().await;
-    assert_eq!(column(&own["producers"], "/name"), json!(["globex"]));
-    assert_eq!(own["producers"][0]["quota"], Value::Null);
-    assert_eq!(local.get("/v1/producers?tenant=globex").await.json().await["producers"], own["producers"]);
-    assert_eq!(reader.get("/v1/producers?tenant=acme").await.answer().await, OUTSIDE_LIMITS);
+    let end = local.get(&format!("/v1/detectors?page_token=042a00{}", "f".repeat(64))).await.json().await;
+    assert!(all["next_page_token"].is_null() && end["detectors"].as_array().unwrap().is_empty(), "{end}");
+    let own = reader.get("/v1/detectors").await.json().await;
+    assert_eq!(column(&own["detectors"], "/name"), json!(["globex"]));
+    assert_eq!(own["detectors"][0]["quota"], Value::Null);
+    assert_eq!(local.get("/v1/detectors?tenant=globex").await.json().await["detectors"], own["detectors"]);
+    assert_eq!(reader.get("/v1/detectors?tenant=acme").await.answer().await, OUTSIDE_LIMITS);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shadow_of_all_tenants_shows_each_tenant_its_own_matches_and_proposals() {
     let (_node, local, reader) = start().await;
     let all = local.get("/v1/policies").await.json().await;
-    assert_eq!(named(&all["policies"], "policy", "*/trial")["rules"][0]["matches"], 5, "{all}");
+    assert_eq!(named(&all["policies"], "policy", "*/trial")["clauses"][0]["matches"], 5, "{all}");
     assert_eq!(named(&all["policies"], "policy", "acme/limits")["quotas"], 1);
-    assert_eq!(column(&all["proposals"], "/held"), json!(["shadow", "shadow"]));
+    assert_eq!(
+        column(&local.get("/v1/rules/pending").await.json().await["pending_rules"], "/held"),
+        json!(["shadow", "shadow"])
+    );
 
     let own = reader.get("/v1/policies").await.json().await;
-    assert_eq!(named(&own["policies"], "policy", "*/trial")["rules"][0]["matches"], 2);
-    assert_eq!(column(&own["proposals"], "/rule/value"), json!(["203.0.113.2"]));
+    assert_eq!(named(&own["policies"], "policy", "*/trial")["clauses"][0]["matches"], 2);
+    assert_eq!(
+        column(&reader.get("/v1/rules/pending").await.json().await["pending_rules"], "/rule/value"),
+        json!(["203.0.113.2"])
+    );
     assert!(!own.to_string().contains("acme"), "{own}");
     assert_eq!(reader.get("/v1/policies?tenant=acme").await.answer().await, OUTSIDE_LIMITS);
 }

@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_effects::{items, system_items};
 use cybermesh_executor::applied::OutboundBody;
-use cybermesh_executor::rows::{RuleAction, Space, keys};
-use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::{outbound, tree};
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
+use cybermesh_model::rows::{RuleAction, Space, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::BundleDraft;
@@ -89,7 +89,7 @@ impl World {
         }
         haul.read_streams(&serve(frozen(&world.node), settings()).await.with_token(key)).await;
         for item in world.blocks.iter().flatten() {
-            let path = format!("/v1/events/{}?receipt=true&records=true", item.identity().unwrap());
+            let path = format!("/v1/events/{}?proof=true&records=true", item.identity().unwrap());
             haul.add_json(&client.get(&path).await.json().await);
         }
         (world, haul, client)
@@ -308,9 +308,9 @@ async fn questions_about_a_true_and_a_false_candidate_have_the_same_answers() {
             let (address, id) = (format!("{NETWORK}1.{host}"), blocks(host, 0)[0][0].identity().unwrap());
             [
                 format!("/v1/state/ip/{address}?tenant=acme"),
-                format!("/v1/rules?kind=ip&value={address}"),
-                format!("/v1/rules?kind=ip&value={address}&tenant=acme"),
-                format!("/v1/events?kind=ip&value={address}"),
+                format!("/v1/subjects/{address}?proof=true"),
+                format!("/v1/subjects/{address}?proof=true&tenant=acme"),
+                format!("/v1/events?kind=ip&subject={address}"),
                 format!("/v1/events/{id}"),
             ]
         };

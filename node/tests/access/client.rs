@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::pb::query_client::QueryClient;
 use cybermesh_client::{Channels, connect};
 use cybermesh_service::tls::TlsSettings;
 use prost::Message as _;
@@ -60,7 +61,7 @@ impl Interceptor for Headers {
 
 #[derive(Clone)]
 pub struct Client {
-    grpc: SocketAddr,
+    pub grpc: SocketAddr,
     pub http: SocketAddr,
     /// The CA of a server with TLS.
     authority: Option<PathBuf>,
@@ -104,13 +105,31 @@ impl Client {
         NodeClient::new(self.over(self.channel().await.unwrap()))
     }
 
+    pub async fn queries(&self) -> QueryClient<Connection> {
+        QueryClient::new(self.over(self.channel().await.unwrap()))
+    }
+
+    /// Returns the proof of a page of a block, which has the same items as the answer.
+    pub async fn block(&self, height: u64, first: u32, items: u32) -> pb::ProvenBlock {
+        let request = pb::GetHeightRequest {
+            height,
+            page_size: Some(items),
+            page_token: first.to_string(),
+            proof: true,
+        };
+        let answer = self.queries().await.get_height(request).await.unwrap().into_inner();
+        let block = answer.proof.unwrap().block.unwrap();
+        assert_eq!(answer.items.len(), block.items.len());
+        block
+    }
+
     pub async fn identity(&self) -> pb::IdentityReply {
         self.grpc().await.identity(pb::IdentityRequest {}).await.unwrap().into_inner()
     }
 
     pub async fn grpc_status(&self) -> String {
         let Some(channel) = self.channel().await else { return NO_CONNECTION.into() };
-        answer(&NodeClient::new(self.over(channel)).status(pb::StatusRequest {}).await)
+        answer(&QueryClient::new(self.over(channel)).get_status(pb::GetStatusRequest { proof: true }).await)
     }
 
     pub async fn http_status(&self) -> String {

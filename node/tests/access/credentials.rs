@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 
 use cybermesh_api::pb;
-use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::pb::query_client::QueryClient;
 use cybermesh_engine::NodeState;
 use cybermesh_proto::wire::Text;
 use cybermesh_server::access::{AccessSettings, api_key};
@@ -67,7 +67,9 @@ async fn requests_on_one_connection_inherit_no_credential() {
     let channel = proxied.channel().await.unwrap();
     let (reader, forger) = (proxied.with_token(&key), proxied.with_token(&api_key("viewer", [9; 32]).0));
     for (client, expected) in [(&reader, OK), (&proxied, NO_CREDENTIAL), (&forger, BAD_KEY), (&reader, OK)] {
-        let found = NodeClient::new(client.over(channel.clone())).status(pb::StatusRequest {}).await;
+        let found = QueryClient::new(client.over(channel.clone()))
+            .get_status(pb::GetStatusRequest { proof: true })
+            .await;
         assert_eq!(answer(&found), expected);
     }
 }
@@ -184,7 +186,7 @@ async fn log_describes_a_login_a_decision_and_a_request_above_the_rate() {
     for mut fields in [
         json!({ "kind": "login", "result": "ok", "reason": "API key", "from": "127.0.0.1" }),
         json!({ "kind": "decision", "result": "ok", "object": "Subjects acme ip 203.0.113.7", "tenant": "acme", "reason": deciding }),
-        json!({ "kind": "decision", "result": "api.rate", "method": "Status" }),
+        json!({ "kind": "decision", "result": "api.rate", "method": "GetStatus" }),
     ] {
         fields["principal"] = "key:viewer".into();
         expect_line(&local, fields).await;
@@ -208,11 +210,11 @@ async fn node_without_a_quorum_decides_by_its_certified_rights_and_logs_their_he
     assert_eq!([reader.status().await, new.status().await], [BAD_KEY, OK]);
 
     for (principal, method, result, height) in [
-        ("key:viewer", "Status", "ok", 1),
+        ("key:viewer", "GetStatus", "ok", 1),
         ("key:viewer", "GET /v1/audit", "authz.deny.permission", 1),
-        ("key:new", "Status", "authn.deny.api_key", 1),
+        ("key:new", "GetStatus", "authn.deny.api_key", 1),
         ("key:viewer", "GET /v1/status", "authn.deny.api_key", 2),
-        ("key:new", "Status", "ok", 2),
+        ("key:new", "GetStatus", "ok", 2),
     ] {
         let fields = json!({ "principal": principal, "method": method, "result": result, "height": height });
         expect_line(&local, fields).await;

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_api::pb;
-use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
-use cybermesh_executor::rows::{Space, keys};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Digest, Kid};
 use prost::Message;
@@ -29,9 +29,7 @@ impl Haul {
     /// Reads the newest height in every way that gRPC offers.
     pub async fn read_newest(&mut self, client: &Client) {
         let mut grpc = client.grpc().await;
-        self.add(grpc.status(pb::StatusRequest {}).await);
-        self.add(grpc.block(pb::BlockRequest { height: 0, from_item: 0, items: 100 }).await);
-        self.add(grpc.rule_history(pb::RuleHistoryRequest::default()).await);
+        self.read_answers(client).await;
         self.add(grpc.audit_leaves(pb::AuditLeavesRequest::default()).await);
         let mut from = vec![0];
         while !from.is_empty() {
@@ -54,7 +52,34 @@ impl Haul {
                 self.add(grpc.row(pb::RowRequest { key, height: 0 }).await);
             }
         }
-        self.add_json(&client.get("/v1/rules").await.json().await);
+        self.add_json(&client.get("/v1/rules?proof=true").await.json().await);
+    }
+
+    /// Makes each call of `Query` with its proof, for each tenant.
+    async fn read_answers(&mut self, client: &Client) {
+        let mut queries = client.queries().await;
+        macro_rules! ask {
+            ($call:ident, $($fields:tt)*) => {
+                let request = serde_json::from_value(serde_json::json!({ $($fields)* })).unwrap();
+                let answer = self.add(queries.$call(tonic::Request::new(request)).await);
+                self.add_json(&serde_json::json!(answer));
+            };
+        }
+        ask!(get_status, "proof": true);
+        ask!(list_validators, "proof": true);
+        ask!(get_height, "page_size": 100, "proof": true);
+        for tenant in SCOPES.into_iter().chain([""]) {
+            ask!(list_rules, "tenant": tenant, "proof": true);
+            ask!(list_pending_rules, "tenant": tenant, "proof": true);
+            ask!(list_rule_changes, "tenant": tenant);
+            ask!(list_policies, "tenant": tenant, "proof": true);
+            ask!(list_detectors, "tenant": tenant, "proof": true);
+            ask!(list_events, "filter": { "tenant": tenant });
+            ask!(count_events, "filter": { "tenant": tenant }, "by": 1);
+            ask!(get_subject, "tenant": tenant, "subject": "192.0.2.1", "proof": true);
+            ask!(list_agents, "tenant": tenant, "subject": "192.0.2.1", "proof": true);
+            ask!(get_row, "tenant": tenant, "kind": "ip", "value": "192.0.2.1", "proof": true);
+        }
     }
 
     /// Reads all streams of a frozen node from their start.
@@ -65,6 +90,15 @@ impl Haul {
             let reply = client.get(&format!("/v1/{stream}from=start")).await;
             if reply.is_ok() {
                 reply.messages().await.iter().for_each(|message| self.add_json(&message.data));
+            }
+        }
+        let mut queries = client.queries().await;
+        let all = pb::WatchRequest { after: "0-4294967295".into(), proof: true, ..Default::default() };
+        for mut records in
+            [queries.watch_events(all.clone()).await, queries.watch_rules(all).await].into_iter().flatten()
+        {
+            while let Some(record) = records.get_mut().message().await.unwrap() {
+                self.add_json(&record.to_json());
             }
         }
         let mut grpc = client.grpc().await;

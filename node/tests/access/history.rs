@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_effects::items::with_rule_request;
-use cybermesh_executor::rows::{RuleRow, Space, decode};
+use cybermesh_model::rows::{RuleRow, Space, decode};
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use serde_json::Value;
 
@@ -14,15 +14,15 @@ use crate::access::model::{ADDRESSES, Member, Model, PREFIX};
 async fn history(client: &Client, query: &str) -> Vec<Value> {
     let (mut changes, mut from) = (Vec::new(), String::new());
     loop {
-        let page = client.get(&format!("/v1/rules/history?limit=4{query}{from}")).await.json().await;
+        let page = client.get(&format!("/v1/rules/history?page_size=4{query}{from}")).await.json().await;
         changes.extend(page["changes"].as_array().unwrap_or_else(|| panic!("{page}")).iter().cloned());
-        let Some(next) = page["next"].as_str() else { return changes };
-        from = format!("&from={next}");
+        let Some(next) = page["next_page_token"].as_str() else { return changes };
+        from = format!("&page_token={next}");
     }
 }
 
 fn text<'a>(change: &'a Value, name: &str) -> &'a str {
-    change[name].as_str().unwrap()
+    change.get(name).unwrap_or(&change["rule"][name]).as_str().unwrap()
 }
 
 fn select(changes: &[Value], is_wanted: impl Fn(&Value) -> bool) -> Vec<Value> {
@@ -77,8 +77,11 @@ async fn each_client_gets_exactly_the_changes_and_counts_that_it_may_read() {
         assert_eq!(of_globex.is_ok(), member.sees_rule("globex"), "{:?}", member.grants);
 
         let mut expected = BTreeMap::new();
-        for change in select(&visible, |change| change["change"] == "made" && change["action"] != "allow") {
-            let start_ms = change["time_ms"].as_u64().unwrap() / 2000 * 2000;
+        for change in
+            select(&visible, |change| change["change"] == "made" && change["rule"]["action"] != "allow")
+        {
+            let start_ms =
+                cybermesh_service::time::ms_from_rfc3339(text(&change, "time")).unwrap() / 2000 * 2000;
             *expected.entry(start_ms.to_string()).or_insert(0) += 1;
         }
         let top = member.client.get("/v1/top/blocks?step_ms=2000").await.json().await;
@@ -100,16 +103,17 @@ async fn subject_tenant_and_time_select_their_changes() {
     let (local, _) = model.serve().await;
     let all = history(&local, "").await;
     let about = select(&all, |change| [ADDRESSES[0], PREFIX].contains(&text(change, "value")));
-    assert!(about.iter().any(|change| change["value"] == PREFIX) && about.len() < all.len());
-    assert_eq!(history(&local, &format!("&kind=ip&value={}", ADDRESSES[0])).await, about);
+    assert!(about.iter().any(|change| change["rule"]["value"] == PREFIX) && about.len() < all.len());
+    assert_eq!(history(&local, &format!("&kind=ip&subject={}", ADDRESSES[0])).await, about);
     let of_acme = select(&all, |change| ["acme", "*"].contains(&text(change, "scope")));
     assert_eq!(history(&local, "&tenant=acme").await, of_acme);
-    let newest_ms = &all[0]["time_ms"];
-    let (newest, older): (Vec<_>, _) =
-        all.iter().cloned().partition(|change| change["time_ms"] == *newest_ms);
-    assert_eq!(history(&local, &format!("&since={newest_ms}")).await, newest);
-    assert_eq!(history(&local, &format!("&until={newest_ms}")).await, older);
-    for query in ["kind=ip", "kind=ip&value=nonsense", "from=x", "tenant=acme/edge", "since=2&until=1"] {
+    let last = text(&all[0], "time");
+    let (newest, older): (Vec<_>, _) = all.iter().cloned().partition(|change| change["time"] == last);
+    assert_eq!(history(&local, &format!("&since={last}")).await, newest);
+    assert_eq!(history(&local, &format!("&until={last}")).await, older);
+    for query in
+        ["kind=ip", "kind=ip&subject=nonsense", "page_token=x", "tenant=acme/edge", "since=2&until=1"]
+    {
         let refused = local.get(&format!("/v1/rules/history?{query}")).await;
         assert_eq!(refused.answer().await, "400 api.argument", "{query}");
     }

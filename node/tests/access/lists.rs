@@ -6,9 +6,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_api::pb;
 use cybermesh_effects::{Account, items, system_items};
-use cybermesh_executor::rows::{Space, keys};
-use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Trace};
@@ -74,8 +74,8 @@ async fn pages(client: &Client, path: &str, field: &str) -> (Vec<Value>, usize) 
         let page = client.get(&format!("{path}{from}")).await.json().await;
         elements.extend_from_slice(page[field].as_array().unwrap_or_else(|| panic!("{page}")));
         count += 1;
-        let Some(next) = page["next"].as_str() else { return (elements, count) };
-        from = format!("&from={}", next.replace('+', "%2B"));
+        let Some(next) = page["next_page_token"].as_str() else { return (elements, count) };
+        from = format!("&page_token={}", next);
     }
 }
 
@@ -134,7 +134,7 @@ async fn height_is_proven_for_some_seconds_and_then_pruned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_of_a_subject_continue_over_pages_prefixes_and_scopes() {
+async fn rules_continue_over_pages_and_a_subject_has_those_of_all_prefixes_and_scopes() {
     let (mut node, _, local, globex) = start().await;
     let prefixes = (8..32).map(|length| format!("{ADDRESS}/{length}"));
     let mut requests = Vec::new();
@@ -146,18 +146,19 @@ async fn rules_of_a_subject_continue_over_pages_prefixes_and_scopes() {
         }
     }
     node.decide(requests);
-    let subject = format!("kind=ip&value={ADDRESS}");
-    for (client, query, expected) in [
-        (&local, subject.clone(), (225, 2)),
-        (&local, "height=0".into(), (234, 2)),
-        (&local, format!("{subject}&tenant=acme"), (150, 1)),
-        (&local, format!("{subject}&tenant=*"), (75, 1)),
-        (&globex, subject, (150, 1)),
-    ] {
-        let (rules, count) = pages(client, &format!("/v1/rules?{query}"), "rules").await;
-        let distinct: BTreeSet<_> = rules.iter().map(|rule| rule["rule"].to_string()).collect();
-        assert_eq!(((rules.len(), count), distinct.len()), (expected, expected.0), "{query}");
-    }
+    expect_rules(&local, "", 234, 225).await;
+    expect_rules(&local, "acme", 156, 150).await;
+    expect_rules(&local, "*", 78, 75).await;
+    expect_rules(&globex, "", 156, 150).await;
+}
+
+/// Expects the number of all rules in a scope, and of those about the address.
+async fn expect_rules(client: &Client, scope: &str, all: usize, matching: usize) {
+    let (rules, count) = pages(client, &format!("/v1/rules?page_size=50&tenant={scope}"), "rules").await;
+    let distinct = BTreeSet::from_iter(rules.iter().map(Value::to_string));
+    assert_eq!((rules.len(), distinct.len(), count), (all, all, all.div_ceil(50)), "{scope}");
+    let (others, _) = pages(client, &format!("/v1/subjects/{ADDRESS}?tenant={scope}"), "other_rules").await;
+    assert_eq!(others.len() + 1, matching, "{scope}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,19 +167,10 @@ async fn rules_of_paths_are_listed_for_their_tenant_and_for_the_scopes_that_they
     let hosts = (0..70).map(|host| format!("acme/edge/h{host}"));
     let scopes = hosts.chain(["*", "acme", "acme/edge", "acme/edge-2", "globex/lab"].map(String::from));
     node.decide((1..).zip(scopes).map(|(seq, scope)| rule(&node, seq, "Deny", &scope, ADDRESS)).collect());
-    let subject = format!("kind=ip&value={ADDRESS}");
-    for (client, query, expected) in [
-        (&local, "height=0".into(), (75, 1)),
-        (&local, subject.clone(), (75, 2)),
-        (&local, format!("{subject}&tenant=acme"), (74, 2)),
-        (&local, "scope=acme/edge/h7".into(), (4, 1)),
-        (&local, format!("{subject}&scope=acme/edge"), (3, 1)),
-        (&globex, subject, (2, 1)),
-    ] {
-        let (rules, count) = pages(client, &format!("/v1/rules?{query}"), "rules").await;
-        let distinct: BTreeSet<_> = rules.iter().map(|rule| rule["rule"].to_string()).collect();
-        assert_eq!(((rules.len(), count), distinct.len()), (expected, expected.0), "{query}");
+    for (scope, count) in [("", 75), ("acme", 74), ("acme/edge/h7", 4), ("acme/edge", 73)] {
+        expect_rules(&local, scope, count, count).await;
     }
+    expect_rules(&globex, "", 2, 2).await;
     for (path, rows) in
         [("scopes/acme", 72), ("rules/acme%2Fedge", 1), ("agents/acme", 0), ("tickets/acme", 0)]
     {
@@ -203,7 +195,7 @@ async fn list_of_one_tenant_reads_no_rule_of_another() {
     node.decide(Vec::new());
     for (path, field) in [
         ("/v1/rules", "rules"),
-        (&format!("/v1/rules?kind=ip&value={ADDRESS}"), "rules"),
+        (&format!("/v1/subjects/{ADDRESS}"), "agreeing"),
         ("/v1/subtrees/rules/globex", "rows"),
     ] {
         assert_eq!(pages(&globex, path, field).await.0.len(), 1, "{path}");
@@ -222,7 +214,7 @@ async fn flood_of_another_tenant_does_not_hide_the_events_of_a_case_or_subject()
         node.decide(flood.by_ref().take(910).collect());
     }
     node.decide(vec![finding(&producer, 1, ADDRESS)]);
-    for path in ["/events/c".to_owned(), format!("/v1/events?kind=ip&value={ADDRESS}")] {
+    for path in ["/events/c".to_owned(), format!("/v1/events?kind=ip&subject={ADDRESS}")] {
         let (events, count) = pages(&globex, &path, "events").await;
         assert_eq!((events.len(), count), (1, 1), "{path}");
     }
@@ -236,7 +228,7 @@ async fn search_of_all_tenants_returns_their_events_in_the_order_of_the_chain() 
         .map(|seq| finding(&accounts[[1, 0, 0, 0, 0, 0, 0, 2, 0, 0][seq % 10]], seq as u64, ADDRESS))
         .collect();
     node.decide(events.clone());
-    let (found, count) = pages(&local, "/events/c?limit=100", "events").await;
+    let (found, count) = pages(&local, "/events/c?page_size=100", "events").await;
     let found: Vec<_> = found.iter().map(|event| event["id"].as_str().unwrap()).collect();
     let decided: Vec<_> = events.iter().map(|event| event.identity().unwrap().to_string()).collect();
     assert!(found == decided && count == 3, "{} events in {count} pages", found.len());

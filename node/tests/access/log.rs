@@ -123,16 +123,16 @@ async fn log_has_no_name_for_which_a_client_has_asked() {
     let pseudonym = format!("p-{}", "0".repeat(24));
     let requests = [
         (
-            "/v1/events?kind=user&value=zelda&label=user%3Dzelda&resource=urn:zelda",
+            "/v1/events?kind=user&subject=zelda&label=user%3Dzelda&resource=urn:zelda",
             "subject user ?, resource ?, label user=?",
         ),
-        ("/v1/top/types?kind=host&value=zelda", "by type subject host ?"),
-        ("/v1/rules/history?kind=user&value=zelda", "subject user ?"),
-        ("/v1/rules?kind=user&value=zelda", "user ?"),
-        ("/v1/rules?kind=cidr&value=10.0.0.0/8", "cidr 10.0.0.0/8"),
+        ("/v1/top/types?kind=host&subject=zelda", "by type subject host ?"),
+        ("/v1/rules/history?kind=user&subject=zelda", "subject user ?"),
+        ("/v1/subjects/zelda?kind=user", "user ?"),
+        ("/v1/subjects/10.0.0.0/8?kind=cidr", "cidr 10.0.0.0/8"),
         ("/v1/state/user/zelda?tenant=acme", "Subjects acme user ?"),
         ("/v1/events/stream?from=tail&entity=user:zelda", "control.events.v1 user:?"),
-        (&format!("/v1/events?kind=user&value={pseudonym}"), &format!("subject user {pseudonym}")),
+        (&format!("/v1/events?kind=user&subject={pseudonym}"), &format!("subject user {pseudonym}")),
     ];
     for (path, _) in requests {
         assert_eq!(local.get(path).await.answer().await, OK, "{path}");
@@ -163,11 +163,11 @@ async fn log_names_the_start_of_a_stream_and_of_a_list_of_rules() {
         assert_eq!(local.get(path).await.answer().await, OK);
     }
     // This key lies before the scores.
-    assert_eq!(local.get("/v1/rules?from=CgE%3D").await.answer().await, "400 api.argument");
+    assert_eq!(local.get("/v1/rules?page_token=0a01").await.answer().await, "400 api.argument");
     for (_, object) in streams {
         expect_line(&local, json!({ "object": object })).await;
     }
-    expect_line(&local, json!({ "method": "GET /v1/rules", "object": "from Subjects" })).await;
+    expect_line(&local, json!({ "method": "GET /v1/rules", "object": "/v1/rules" })).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

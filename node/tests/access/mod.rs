@@ -3,6 +3,7 @@
 mod agents;
 mod allowed_ips;
 mod analysis;
+mod answers;
 mod attacks;
 pub mod client;
 mod connections;

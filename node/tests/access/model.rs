@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use cybermesh_effects::{Account, items, system_items};
-use cybermesh_executor::rows::Space;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::agents::issue_ticket;
 use cybermesh_fixtures::cluster::{GENESIS_TIME_US, producer};
@@ -13,6 +12,7 @@ use cybermesh_fixtures::events::signed_redrive;
 use cybermesh_fixtures::readers::{periods, set_reader};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_keys::Signer as _;
+use cybermesh_model::rows::Space;
 use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteStatement};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::{Algorithm, ValidatorSignature};

@@ -5,7 +5,7 @@
 
 use cybermesh_api::pb;
 use cybermesh_executor::applied::OutboundBody;
-use cybermesh_executor::chain::Topic;
+use cybermesh_model::chain::Topic;
 use cybermesh_proto::access::Permission;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{Nonce, SignedEvent};
@@ -76,9 +76,9 @@ impl World {
         let mut haul = Haul::default();
         haul.read_newest(client).await;
         haul.read_streams(client).await;
-        let lists = [format!("/v1/blocks/{}?items=100", self.height), "/v1/events".into()];
+        let lists = [format!("/v1/blocks/{}?page_size=100", self.height), "/v1/events".into()];
         let single =
-            self.events().iter().map(|event| format!("/v1/events/{}?receipt=true&records=true", event.id()));
+            self.events().iter().map(|event| format!("/v1/events/{}?proof=true&records=true", event.id()));
         for path in single.chain(lists) {
             haul.add_json(&client.get(&path).await.json().await);
         }
@@ -147,14 +147,14 @@ async fn block_search_and_receipts_have_exactly_the_visible_events_of_a_bundle()
     for (client, visible) in [(&world.attacker, vec![0, 2]), (&world.cleared, vec![0, 1, 2, 3])] {
         let expected: Vec<_> = visible.iter().map(|position| world.events()[*position].encode()).collect();
         let mut grpc = client.grpc().await;
-        let block =
-            grpc.block(pb::BlockRequest { height: 0, from_item: 0, items: 100 }).await.unwrap().into_inner();
+        let block = client.block(0, 0, 100).await;
         let leaves = block.items.iter().map(|item| decode_canonical::<TxLeaf>(&item.leaf).unwrap());
         assert_eq!(Vec::from_iter(leaves.map(|leaf| leaf.item.bytes().to_vec())), expected);
 
-        let search = pb::SearchRequest { oldest_first: true, ..Default::default() };
-        let found = grpc.search(search).await.unwrap().into_inner().events;
-        assert_eq!(Vec::from_iter(found.into_iter().map(|found| found.event)), expected);
+        let search = pb::ListEventsRequest { oldest_first: true, ..Default::default() };
+        let found = client.queries().await.list_events(search).await.unwrap().into_inner().events;
+        let listed = visible.iter().map(|position| Some(pb::Event::from(&*world.events()[*position])));
+        assert!(found.into_iter().map(|found| found.event).eq(listed));
 
         let mut proven = Vec::new();
         for id in ids_of(&world.bundle) {
@@ -202,8 +202,11 @@ async fn one_event_outside_the_limits_refuses_its_bundle_on_every_route() {
     assert_eq!(admitted["ids"], json!(ids));
     // The submitter may not read events, but gets the receipt of each event that it has sent.
     for id in ids {
-        let decided = client.get(&format!("/v1/events/{id}?wait_ms=30000&receipt=true")).await.json().await;
-        assert!(decided["outcome"]["code"] == "event.applied" && decided["receipt"].is_string(), "{decided}");
+        let decided = client.get(&format!("/v1/events/{id}?wait_ms=30000&proof=true")).await.json().await;
+        assert!(
+            decided["outcome"]["code"] == "event.applied" && decided["proof"]["receipt"].is_string(),
+            "{decided}"
+        );
     }
     stop.send(()).unwrap();
     let newest = deciding.await.unwrap().engine.state.newest().height;

@@ -9,7 +9,8 @@ use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, ValidatorIndex};
-use serde_json::{Value, json};
+use serde_json::json;
+use serde_json::Value;
 
 use crate::access::client::Client;
 use crate::access::server::{frozen, serve, settings};
@@ -38,21 +39,21 @@ async fn heartbeats_and_links_need_the_permission_node() {
     node.engine.heartbeats.insert_direct(&validators[1].entry, &heartbeat);
     let local = serve(frozen(&node), settings()).await;
 
-    let full = local.get("/v1/validators").await.json().await;
+    let full = local.get("/v1/validators?proof=true").await.json().await;
     assert_eq!(full["node"], "node-1");
-    assert_eq!(bytes(&full["validators"][1]["heartbeat"]), encode_canonical(&heartbeat));
-    assert_eq!(full["validators"][2].get("heartbeat"), Some(&Value::Null));
-    assert_eq!(full["validators"][0]["link"]["state"], "self");
+    assert_eq!(bytes(&full["validators"][1]["link"]["heartbeat"]), encode_canonical(&heartbeat));
+
+    assert_eq!(full["validators"][0]["link"]["state"], "own");
     assert_eq!(
-        full["validators"][1]["link"],
-        json!({ "state": "missing", "rtt_ms": null, "error": null, "build": null, "supports": null })
+        full["validators"][2]["link"],
+        json!({ "state": "missing", "round_trip_us": null, "error": null, "build": null, "supports": null })
     );
     let row = local.get("/v1/state/epoch/0?proof=true").await.json().await;
-    assert_eq!(full["proof"], row["proof"]);
+    assert_eq!(full["proof"]["rows"], row["proof"]["rows"]);
 
     let limited = local.with_token(&reader).get("/v1/validators").await.json().await;
     let second = &limited["validators"][1];
-    assert!(second["name"] == "node-2" && second.get("heartbeat").is_none() && second.get("link").is_none());
+    assert!(second["name"] == "node-2" && second.get("link").is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,12 +97,18 @@ async fn event_lists_its_own_records_as_far_as_the_client_may_stream_them() {
     let path = format!("/v1/events/{}?records=true", event.identity().unwrap());
     let decision = node.decide(vec![event, other]);
     let local = serve(frozen(&node), settings()).await;
+    let proven = local.get(&format!("{path}&proof=true")).await.json().await;
+    for index in 0..2 {
+        check_in_outbox(
+            &record_from_bytes(&bytes(&proven["proof"]["records"][index])).unwrap(),
+            &decision.outbox,
+        )
+        .unwrap();
+    }
     let topics = async |client: &Client| {
         let answer = client.get(&path).await.json().await;
         let mut topics = Vec::new();
         for listed in answer["records"].as_array().unwrap() {
-            check_in_outbox(&record_from_bytes(&bytes(&listed["record"])).unwrap(), &decision.outbox)
-                .unwrap();
             topics.push(listed["topic"].as_str().unwrap().to_owned());
         }
         topics.sort();

@@ -7,11 +7,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_api::pb;
 use cybermesh_effects::items;
-use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
-use cybermesh_executor::rows::{RuleRow, Space, decode, keys};
-use cybermesh_executor::subject::Subject;
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::{RuleRow, Space, decode, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1 as control;
@@ -64,11 +64,10 @@ async fn find(grpc: &mut Grpc, request: pb::ItemRequest) -> pb::ItemReply {
     grpc.item(request).await.unwrap().into_inner()
 }
 
-async fn block_ids(grpc: &mut Grpc, height: u64) -> Vec<String> {
+async fn block_ids(client: &Client, height: u64) -> Vec<String> {
     let (mut ids, mut from_item) = (Vec::new(), 0);
     loop {
-        let page =
-            grpc.block(pb::BlockRequest { height, from_item, items: PAGE }).await.unwrap().into_inner();
+        let page = client.block(height, from_item, PAGE).await;
         for item in &page.items {
             let leaf: TxLeaf = decode_canonical(&item.leaf).unwrap();
             ids.push(leaf.item.identity().unwrap().to_string());
@@ -84,12 +83,11 @@ async fn block_ids(grpc: &mut Grpc, height: u64) -> Vec<String> {
 async fn blocks_list_only_visible_items() {
     let model = Model::new(1);
     for member in model.serve().await.1 {
-        let mut grpc = member.client.grpc().await;
         for (height, block) in (1..).zip(&model.blocks) {
             let visible = block.iter().filter(|item| member.sees(item));
             let visible: Vec<_> = visible.map(|item| item.identity().unwrap().to_string()).collect();
-            assert_eq!(block_ids(&mut grpc, height).await, visible, "{:?}", member.grants);
-            let page = member.client.get(&format!("/v1/blocks/{height}?items=100")).await.json().await;
+            assert_eq!(block_ids(&member.client, height).await, visible, "{:?}", member.grants);
+            let page = member.client.get(&format!("/v1/blocks/{height}?page_size=100")).await.json().await;
             let ids: Vec<_> = list(&page["items"]).iter().map(|item| item["id"].as_str().unwrap()).collect();
             assert_eq!(ids, visible, "{:?}", member.grants);
         }
@@ -247,9 +245,17 @@ async fn refusal_does_not_tell_whether_shared_findings_made_a_rule_for_another_t
     assert_eq!(refusals[0], refusals[1]);
 }
 
-async fn rule_keys(client: &Client, query: &str) -> BTreeSet<Vec<u8>> {
-    let page = client.get(&format!("/v1/rules{query}")).await.json().await;
-    list(&page["rules"]).iter().map(|rule| key_of(&bytes(&rule["proof"]))).collect()
+/// Returns the keys of the rules in a list, or in the answer about a subject.
+async fn rule_keys(client: &Client, path: &str) -> BTreeSet<Vec<u8>> {
+    let page = client.get(path).await.json().await;
+    let rules = list(page.get("rules").unwrap_or(&page["other_rules"])).iter().chain(page.get("rule"));
+    let rules = rules.map(|rule| serde_json::from_value::<pb::Rule>(rule.clone()).unwrap());
+    rules
+        .map(|pb::Rule { kind, value, scope, origin, action, .. }| {
+            let subject = cybermesh_answers::parse_subject(&value, &kind).unwrap();
+            keys::rule(&subject, &scope, (origin as u8).try_into().unwrap(), action as u8)
+        })
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,12 +267,12 @@ async fn rules_are_those_of_the_own_tenants_and_those_for_all() {
     for member in model.serve().await.1.into_iter().filter(|member| member.has("rules")) {
         let visible = || rules.iter().filter(|(rule, _)| member.sees_rule(rule.scope.as_str()));
         let all: BTreeSet<_> = visible().map(|(_, key)| key.clone()).collect();
-        assert_eq!(rule_keys(&member.client, "").await, all, "{:?}", member.grants);
+        assert_eq!(rule_keys(&member.client, "/v1/rules").await, all, "{:?}", member.grants);
         for address in ADDRESSES {
             let matching =
                 visible().filter(|(rule, _)| [address, PREFIX].contains(&rule.subject.value.as_str()));
             let matching: BTreeSet<_> = matching.map(|(_, key)| key.clone()).collect();
-            assert_eq!(rule_keys(&member.client, &format!("?kind=ip&value={address}")).await, matching);
+            assert_eq!(rule_keys(&member.client, &format!("/v1/subjects/{address}")).await, matching);
         }
     }
 }
@@ -275,12 +281,15 @@ async fn rules_are_those_of_the_own_tenants_and_those_for_all() {
 async fn search(client: &Client, query: &str, limit: u32) -> Vec<Value> {
     let (mut events, mut from) = (Vec::new(), String::new());
     loop {
-        let page = client.get(&format!("{query}limit={limit}{from}")).await.json().await;
+        let page = client.get(&format!("{query}page_size={limit}{from}")).await.json().await;
         let first = &page["events"][0];
-        assert!(from.is_empty() || from == format!("&from={}-{}", first["height"], first["index"]), "{page}");
+        assert!(
+            from.is_empty() || from == format!("&page_token={}-{}", first["height"], first["index"]),
+            "{page}"
+        );
         events.extend_from_slice(list(&page["events"]));
-        let Some(next) = page["next"].as_str() else { return events };
-        from = format!("&from={next}");
+        let Some(next) = page["next_page_token"].as_str() else { return events };
+        from = format!("&page_token={next}");
     }
 }
 
@@ -288,7 +297,7 @@ async fn search(client: &Client, query: &str, limit: u32) -> Vec<Value> {
 async fn searches_by_subject_and_case_find_only_visible_events() {
     let model = Model::new(6);
     let (local, members) = model.serve().await;
-    let by_subject = format!("/v1/events?kind=ip&value={}&", ADDRESSES[0]);
+    let by_subject = format!("/v1/events?kind=ip&subject={}&", ADDRESSES[0]);
     for query in
         [by_subject, format!("/v1/events?correlation_id={}&", CASES[0]), format!("/events/{}?", CASES[1])]
     {

@@ -97,9 +97,9 @@ async fn producer_gets_the_receipt_only_of_an_event_that_it_has_submitted() {
     let [first, second] = keys.map(|key| local.with_token(&key));
     assert_eq!(first.request("POST", "/v1/events", event.bytes()).await.answer().await, OK);
     let path = format!("/v1/events/{}?wait_ms=30000", event.identity().unwrap());
-    let own = first.get(&format!("{path}&receipt=true")).await.json().await;
-    assert!(own["receipt"].is_string() && own["event"]["seq"] == 1, "{own}");
+    let own = first.get(&format!("{path}&proof=true")).await.json().await;
+    assert!(own["proof"]["receipt"].is_string() && own["event"]["seq"] == 1, "{own}");
     let foreign = second.get(&path).await.json().await;
     assert!(foreign["outcome"]["code"] == "event.applied" && foreign["event"].is_null(), "{foreign}");
-    assert_eq!(second.get(&format!("{path}&receipt=true")).await.answer().await, NO_PERMISSION);
+    assert_eq!(second.get(&format!("{path}&proof=true")).await.answer().await, NO_PERMISSION);
 }

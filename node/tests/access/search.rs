@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use cybermesh_answers::{at, ms};
 use cybermesh_api::pb;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::decode_canonical;
 use serde_json::{Value, json};
 
-use crate::access::client::{Client, Grpc, OK, OUTSIDE_LIMITS, answer};
+use crate::access::client::{Client, OK, OUTSIDE_LIMITS, answer};
 use crate::access::log::{expect_line, serve_with_log};
 use crate::access::search_model::{FILTERS, Row, World, time_of};
 use crate::access::server::{frozen, serve, settings};
@@ -16,19 +17,19 @@ use crate::test_node::Node;
 
 /// Returns the members of a listed event that [`Row::summary`] has.
 fn summary(event: &Value) -> Value {
-    let paths = ["/id", "/height", "/index", "/time_ms", "/outcome/code", "/producer_name"];
+    let paths = ["/id", "/height", "/index", "/time", "/outcome/code", "/producer_name"];
     paths.iter().map(|path| event.pointer(path).unwrap().clone()).collect()
 }
 
 fn query_of(filter: &pb::Filter) -> String {
     let mut pairs = vec![
-        ("since", filter.since_ms.to_string()),
-        ("until", filter.until_ms.to_string()),
+        ("since", ms(filter.since).to_string()),
+        ("until", filter.until.map_or("2200-01-01T00:00:00Z".into(), |time| time.to_string())),
         ("tenant", filter.tenant.clone()),
         ("severity", filter.severity.to_string()),
         ("resource", filter.resource.clone()),
         ("kind", filter.kind.clone()),
-        ("value", filter.value.clone()),
+        ("subject", filter.subject.clone()),
         ("correlation_id", filter.correlation_id.clone()),
     ];
     for (name, values) in [
@@ -45,18 +46,21 @@ fn query_of(filter: &pb::Filter) -> String {
 }
 
 /// Reads all pages, and requires that each cursor is the position of the next event.
-async fn grpc_pages(grpc: &mut Grpc, mut request: pb::SearchRequest) -> Vec<pb::FoundEvent> {
+async fn grpc_pages(
+    grpc: &mut pb::query_client::QueryClient<super::client::Connection>,
+    mut request: pb::ListEventsRequest,
+) -> Vec<pb::Item> {
     let mut events = Vec::new();
     loop {
-        let page = grpc.search(request.clone()).await.unwrap().into_inner();
+        let page = grpc.list_events(request.clone()).await.unwrap().into_inner();
         let first = page.events.first().map(|event| format!("{}-{}", event.height, event.index));
-        assert!(request.from.is_empty() || first == Some(request.from), "{first:?}");
-        assert!(page.events.len() <= request.limit as usize);
+        assert!(request.page_token.is_empty() || first == Some(request.page_token), "{first:?}");
+        assert!(page.events.len() <= request.page_size as usize);
         events.extend(page.events);
-        if page.next.is_empty() {
+        if page.next_page_token.is_none() {
             return events;
         }
-        request.from = page.next;
+        request.page_token = page.next_page_token.unwrap();
     }
 }
 
@@ -64,29 +68,30 @@ async fn http_pages(client: &Client, path: &str) -> Vec<Value> {
     let (mut events, mut from) = (Vec::new(), String::new());
     loop {
         let page = client.get(&format!("{path}{from}")).await.json().await;
-        assert_eq!(page["completeness"], "unproven", "{path}: {page}");
+        assert_eq!(page["as_of"]["unproven"][0], "all", "{path}: {page}");
         events.extend(page["events"].as_array().unwrap().iter().map(summary));
-        let Some(next) = page["next"].as_str() else { return events };
-        from = format!("&from={next}");
+        let Some(next) = page["next_page_token"].as_str() else { return events };
+        from = format!("&page_token={next}");
     }
 }
 
 async fn expect_searches(world: &mut World) {
     let mut with_events = 0;
     for member in world.members().await {
-        let mut grpc = member.client.grpc().await;
+        let mut grpc = member.client.queries().await;
         for filter in world.filters(&member) {
             let limit = *world.rng.pick(&[7, 19, 1000]);
             let mut expected = world.expected(&member, &filter);
             with_events += usize::from(!expected.is_empty());
-            for order in ["oldest", "newest"] {
-                let path = format!("/v1/events?{}&limit={limit}&order={order}", query_of(&filter));
+            for oldest_first in [true, false] {
+                let path =
+                    format!("/v1/events?{}&page_size={limit}&oldest_first={oldest_first}", query_of(&filter));
                 let summaries: Vec<_> = expected.iter().map(|row| row.summary()).collect();
                 assert_eq!(http_pages(&member.client, &path).await, summaries, "{path} {:?}", member.grants);
-                let (filter, oldest_first) = (Some(filter.clone()), order == "oldest");
+                let filter = Some(filter.clone());
                 let found = grpc_pages(
                     &mut grpc,
-                    pb::SearchRequest { filter, limit, oldest_first, ..Default::default() },
+                    pb::ListEventsRequest { filter, page_size: limit, oldest_first, ..Default::default() },
                 );
                 assert!(
                     found.await.into_iter().eq(expected.iter().map(|row| row.found())),
@@ -130,7 +135,7 @@ fn groups_of<'a>(
 async fn expect_top_lists(world: &mut World) {
     use pb::Group::{Producers, Subjects, Time, Types};
     for member in world.members().await {
-        let mut grpc = member.client.grpc().await;
+        let mut grpc = member.client.queries().await;
         for filter in world.filters(&member) {
             let (groups_max, step_ms) = (*world.rng.pick(&[2, 100]), *world.rng.pick(&[1, 2500, 60_000]));
             let rows = world.expected(&member, &filter);
@@ -158,8 +163,9 @@ async fn expect_top_lists(world: &mut World) {
                     member.grants
                 );
 
-                let request = pb::TopRequest { filter: Some(filter.clone()), by: by.into(), limit, step_ms };
-                let reply = grpc.top(request).await.unwrap().into_inner();
+                let request =
+                    pb::CountEventsRequest { filter: Some(filter.clone()), by: by.into(), limit, step_ms };
+                let reply = grpc.count_events(request).await.unwrap().into_inner();
                 let counted = |(key, events, newest): (_, _, Option<&Row>)| pb::Counted {
                     key,
                     events,
@@ -195,20 +201,20 @@ async fn pruned_node_answers_for_the_kept_events_and_says_since_when() {
     let member = world.members().await.remove(0);
     let complete_ms = time_of(4) + 1;
     for (since_ms, expected) in
-        [(0, json!(complete_ms)), (time_of(4), json!(complete_ms)), (complete_ms, Value::Null)]
+        [(0, json!(at(complete_ms))), (time_of(4), json!(at(complete_ms))), (complete_ms, Value::Null)]
     {
         let rows: Vec<_> = world.rows.iter().map(Row::summary).collect();
         assert_eq!(
-            http_pages(&member.client, &format!("/v1/events?since={since_ms}&order=oldest")).await,
+            http_pages(&member.client, &format!("/v1/events?since={since_ms}&oldest_first=true")).await,
             rows
         );
         assert_eq!(
             member.client.get(&format!("/v1/top/types?since={since_ms}")).await.json().await["events"],
             rows.len()
         );
-        for path in ["/v1/events?", "/v1/top/types?", "/v1/events?correlation_id=case-a&order=oldest&"] {
+        for path in ["/v1/events?", "/v1/top/types?", "/v1/events?correlation_id=case-a&oldest_first=true&"] {
             let page = member.client.get(&format!("{path}since={since_ms}")).await.json().await;
-            assert_eq!(page["complete_since_ms"], expected, "{path} since {since_ms}");
+            assert_eq!(page["as_of"]["complete_since"], expected, "{path} since {since_ms}");
         }
     }
     let stream = member.client.get(&format!("/v1/events/stream?since={}", time_of(4))).await;
@@ -229,8 +235,8 @@ async fn timeline_passes_a_flood_of_hidden_events_without_a_cursor_among_them() 
     world.decide(rows);
     let member = world.members().await.remove(2);
     let page = member.client.get("/events/c").await.json().await;
-    assert_eq!((page["events"].as_array().unwrap().len(), &page["next"]), (2, &Value::Null));
-    assert_eq!(member.client.get("/events/c?limit=1").await.json().await["next"], "2-1099");
+    assert_eq!((page["events"].as_array().unwrap().len(), &page["next_page_token"]), (2, &Value::Null));
+    assert_eq!(member.client.get("/events/c?page_size=1").await.json().await["next_page_token"], "2-1099");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -262,16 +268,17 @@ async fn log_names_each_filter_and_the_refusal_of_a_foreign_tenant() {
     let (world, folder) = (World::new(5), tempfile::tempdir().unwrap());
     let (local, _stop) = serve_with_log(&world.node, settings(), folder.path()).await;
     let acme = local.with_token(&world.keys[2].0);
-    assert_eq!(acme.get("/v1/events?kind=ip&value=203.0.113.7&producer=ids").await.answer().await, OK);
+    assert_eq!(acme.get("/v1/events?kind=ip&subject=203.0.113.7&producer=ids").await.answer().await, OK);
     assert_eq!(acme.get("/v1/top/subjects?since=1000&tenant=acme").await.answer().await, OK);
     let filter =
         Some(pb::Filter { tenant: "globex".into(), correlation_id: "c".into(), ..Default::default() });
-    let refused = acme.grpc().await.search(pb::SearchRequest { filter, ..Default::default() }).await;
+    let refused =
+        acme.queries().await.list_events(pb::ListEventsRequest { filter, ..Default::default() }).await;
     assert_eq!(answer(&refused), OUTSIDE_LIMITS);
     for line in [
         json!({ "method": "GET /v1/events", "object": "subject ip 203.0.113.7, producer ids" }),
         json!({ "method": "GET /v1/top/{group}", "object": "by subject since 1970-01-01T00:00:01.000Z", "tenant": "acme" }),
-        json!({ "method": "Search", "object": "case c", "tenant": "globex", "result": "authz.deny.limits" }),
+        json!({ "method": "ListEvents", "object": "case c", "tenant": "globex", "result": "authz.deny.limits" }),
     ] {
         expect_line(&local, line).await;
     }

@@ -2,6 +2,7 @@
 //!
 //! The expected answers derive from the sent events and their outcomes, and share no code with the index.
 
+use cybermesh_answers::{at, ms};
 use cybermesh_api::pb;
 use cybermesh_effects::{Account, items, system_items};
 use cybermesh_fixtures::cluster::{GENESIS_TIME_US, producer};
@@ -66,9 +67,9 @@ impl Row {
         let has_label = |wanted: &String| {
             event.labels.iter().any(|label| *wanted == format!("{}={}", label.name, label.value))
         };
-        let canonical = SUBJECTS.iter().find(|subject| subject[1] == filter.value);
-        filter.since_ms <= time_of(self.height)
-            && (filter.until_ms == 0 || time_of(self.height) < filter.until_ms)
+        let canonical = SUBJECTS.iter().find(|subject| subject[1] == filter.subject);
+        ms(filter.since) <= time_of(self.height)
+            && (filter.until.is_none() || time_of(self.height) < ms(filter.until))
             && same(&filter.tenant, &event.tenant)
             && any(&filter.producers, &[&self.owner, &self.kid])
             && any(&filter.types, &[&event.r#type])
@@ -81,20 +82,23 @@ impl Row {
             && same(&filter.correlation_id, &event.trace.as_ref().unwrap().correlation_id)
     }
 
-    pub fn found(&self) -> pb::FoundEvent {
-        pb::FoundEvent {
+    pub fn found(&self) -> pb::Item {
+        pb::Item {
+            id: self.item.identity().unwrap().to_string(),
+            kind: "event".into(),
             height: self.height,
-            index: self.index,
-            time_ms: time_of(self.height),
-            outcome: self.outcome.number().into(),
-            event: self.item.bytes().to_vec(),
-            producer: self.owner.clone(),
+            index: self.index.into(),
+            time: at(time_of(self.height)),
+            outcome: Some(pb::Outcome::new(self.outcome.number().into())),
+            event: self.item.event().as_deref().map(Into::into),
+            producer_name: Some(self.owner.clone()),
+            ..Default::default()
         }
     }
 
     pub fn summary(&self) -> Value {
         let id = self.item.identity().unwrap().to_string();
-        json!([id, self.height, self.index, time_of(self.height), self.outcome.name(), self.owner])
+        json!([id, self.height, self.index, at(time_of(self.height)), self.outcome.name(), self.owner])
     }
 }
 
@@ -223,8 +227,8 @@ impl World {
         let kid = rng.pick(&self.accounts).kid().to_string();
         let [kind, value, _] = if rng.once_in(4) { *rng.pick(&SUBJECTS) } else { [""; 3] };
         pb::Filter {
-            since_ms: if rng.once_in(3) { since_ms } else { 0 },
-            until_ms: if rng.once_in(3) { until_ms } else { 0 },
+            since: if rng.once_in(3) { at(since_ms) } else { None },
+            until: if rng.once_in(3) { at(until_ms) } else { None },
             tenant: some(rng, &tenants).pop().unwrap_or_default(),
             producers: some(rng, &["ids", "waf-acme", "waf-globex", &kid]),
             types: some(rng, &TYPES),
@@ -233,7 +237,11 @@ impl World {
             labels: some(rng, &LABELS),
             resource: some(rng, &RESOURCES).pop().unwrap_or_default(),
             kind: kind.into(),
-            value: if rng.once_in(4) { String::new() } else { value.into() },
+            subject: if rng.once_in(4) || cybermesh_answers::parse_subject(value, kind).is_err() {
+                String::new()
+            } else {
+                value.into()
+            },
             correlation_id: some(rng, &CASES).pop().unwrap_or_default(),
         }
     }

@@ -3,7 +3,6 @@
 use std::future::pending;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_engine::EngineHandle;
@@ -56,7 +55,13 @@ pub async fn serve_with(engine: EngineHandle, shared: &Shared, tls: Option<TlsSe
     let grpc = api::bind(&settings, shared).await.unwrap();
     let http = api::http::bind(&settings, shared).await.unwrap();
     let client = Client::new(grpc.address(), http.address(), authority);
-    tokio::spawn(api::serve(engine.clone(), Arc::new(Vec::new), grpc, None, pending()));
+    tokio::spawn(api::serve(
+        engine.clone(),
+        cybermesh_server::api::http::AnsweringNode::alone("node-1"),
+        grpc,
+        None,
+        pending(),
+    ));
     tokio::spawn(api::http::serve(engine, api::http::AnsweringNode::alone("node-1"), http, pending()));
     client
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use cybermesh_api::pb;
-use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
-use cybermesh_executor::rows::{Space, keys};
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::Item;
 use cybermesh_server::access::AccessSettings;
 use cybermesh_server::api::http::OPENAPI;
@@ -31,10 +31,13 @@ const ROLES: [&str; 8] =
 /// The cells of a call: one for each of [`ROLES`], one for a principal without grants, and one for a client without a
 /// credential. An `x` allows the call.
 const TABLE: &[(&str, &str)] = &[
-    ("x x x x x x x x . .", "Status"),
+    ("x x x x x x x x . .", "GetStatus"),
     ("x x x x x x x x . .", "Genesis"),
     ("x x x x x x x x . .", "EpochChanges"),
-    ("x x x x x x x x . .", "Block"),
+    ("x x x x x x x x . .", "GetHeight"),
+    ("x x x x x x x x . .", "GetEvent"),
+    ("x x x x x x x x . .", "GetRow"),
+    ("x x x x x x x x . .", "ListValidators"),
     ("x x x x x x x x . .", "Decisions"),
     ("x x x x x x x x . .", "Row"),
     ("x x x x x x x x . .", "Rows"),
@@ -51,13 +54,16 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x x x x . .", "GET /v1/state/{kind}/{value}"),
     ("x x x x x x x x . .", "GET /v1/events/{id}"),
     ("x x x x x x x x . .", "GET /keys/jwks-pqc"),
-    ("x x x x x . . . . .", "Search"),
-    ("x x x x x . . . . .", "Top"),
+    ("x x x x x . . . . .", "ListEvents"),
+    ("x x x x x . . . . .", "CountEvents"),
+    ("x x x x x . . . . .", "WatchEvents"),
+    ("x x x x x . . . . .", "ListDetectors"),
+    ("x x x x x . . . . .", "ListPendingRules"),
     ("x x x x x . . . . .", "GET /v1/events"),
     ("x x x x x . . . . .", "GET /v1/top/{group}"),
     ("x x x x x . . . . .", "GET /events/{correlation}"),
-    ("x x x x x . . . . .", "GET /v1/producers"),
-    ("x x x x x . . . . .", "GET /v1/policies"),
+    ("x x x x x . . . . .", "GET /v1/detectors"),
+    ("x x x x x . . . . .", "GET /v1/rules/pending"),
     ("x x x x x . . . . .", "GET /v1/events/stream"),
     ("x x x x x . . . . .", "GET /events/stream"),
     ("x x x x x . . . . .", "GET /events/stream/user"),
@@ -67,7 +73,13 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x . x . . .", "GET /v1/rules"),
     ("x x x x x . x . . .", "GET /v1/rules/history"),
     ("x x x x x . x . . .", "GET /v1/top/blocks"),
-    ("x x x x x . x . . .", "RuleHistory"),
+    ("x x x x x . x . . .", "ListRuleChanges"),
+    ("x x x x x . x . . .", "GetSubject"),
+    ("x x x x x . x . . .", "ListRules"),
+    ("x x x x x . x . . .", "WatchRules"),
+    ("x x x x x . x . . .", "ListAgents"),
+    ("x x x x x . x . . .", "GET /v1/subjects/{value}"),
+    ("x x x x x . x . . .", "GET /v1/agents"),
     ("x x x x x . x . . .", "GET /v1/subtrees/{kind}/{scope}"),
     ("x x x x x . x . . .", "GET /v1/records/stream?topic=control.policy.v1"),
     ("x x x x x . x . . .", "GET /v1/records/stream?topic=control.reputation.v1"),
@@ -76,6 +88,8 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x . x . . .", "AgentEvents"),
     ("x x x x x . x . . .", "GET /v1/nodes/{id}/state"),
     ("x x x x x . x . . .", "GET /v1/nodes/{id}/events"),
+    ("x x x x x x x . . .", "ListPolicies"),
+    ("x x x x x x x . . .", "GET /v1/policies"),
     (". x x . x x x . . .", "Submit"),
     (". x x . x x x . . .", "Load"),
     (". x x . x x x . . .", "POST /v1/events"),
@@ -124,6 +138,7 @@ const AGENT_CALLS: [&str; 7] = [
 ];
 
 const NODE_SERVICE: &str = "cybermesh.api.v1.Node/";
+const QUERY_SERVICE: &str = "cybermesh.api.v1.Query/";
 
 /// The parts of a `FileDescriptorSet` that name methods.
 #[derive(prost::Message)]
@@ -165,7 +180,9 @@ fn methods() -> Vec<String> {
         for service in &file.services {
             for method in &service.methods {
                 methods.push(
-                    format!("{}.{}/{}", file.package, service.name, method.name).replace(NODE_SERVICE, ""),
+                    format!("{}.{}/{}", file.package, service.name, method.name)
+                        .replace(NODE_SERVICE, "")
+                        .replace(QUERY_SERVICE, ""),
                 );
             }
         }
@@ -210,7 +227,13 @@ async fn invoke<M>(connection: Connection, method: &str, message: M) -> Result<(
 where
     M: Message + Send + Sync + 'static,
 {
-    let service = if method.contains('/') { "" } else { NODE_SERVICE };
+    let service = if method.contains('/') {
+        ""
+    } else if ["Get", "List", "Count", "Watch"].iter().any(|verb| method.starts_with(verb)) {
+        QUERY_SERVICE
+    } else {
+        NODE_SERVICE
+    };
     let path = format!("/{service}{method}").parse().unwrap();
     let mut grpc = Grpc::new(connection);
     grpc.ready().await.unwrap();
@@ -232,7 +255,7 @@ async fn call(client: &Client, connection: Connection, call: &str, [event, enrol
         let path = path.replace("{kind}/{scope}", "rules/*");
         let path = path.replace("{kind}/{value}", "epoch/0").replace("{kind}", "parameters");
         let path = path.replace("{correlation}", "case-1").replace("{name}", "console.css");
-        let path = path.replace("{group}", "subjects");
+        let path = path.replace("{group}", "subjects").replace("{value}", "203.0.113.7");
         let body = if verb == "POST" { event.bytes() } else { &[] };
         return client.request(verb, &path, body).await.answer().await;
     }
@@ -240,6 +263,21 @@ async fn call(client: &Client, connection: Connection, call: &str, [event, enrol
     let result = match call {
         "Row" => invoke(connection, call, pb::RowRequest { key: from, height: 0 }).await,
         "Rows" => invoke(connection, call, pb::RowsRequest { from, below, height: 0, limit: 0 }).await,
+        "GetSubject" => {
+            invoke(
+                connection,
+                call,
+                pb::GetSubjectRequest { subject: "203.0.113.7".into(), ..Default::default() },
+            )
+            .await
+        }
+        "GetEvent" => {
+            invoke(connection, call, pb::GetEventRequest { id: id.to_string(), ..Default::default() }).await
+        }
+        "GetRow" => {
+            invoke(connection, call, pb::GetRowRequest { kind: "parameters".into(), ..Default::default() })
+                .await
+        }
         "Subtree" => {
             invoke(connection, call, pb::SubtreeRequest { subtree: from, ..Default::default() }).await
         }
@@ -247,9 +285,13 @@ async fn call(client: &Client, connection: Connection, call: &str, [event, enrol
             invoke(connection, call, pb::ItemRequest { id: id.0.as_bytes().to_vec(), ..Default::default() })
                 .await
         }
-        "Top" => {
-            invoke(connection, call, pb::TopRequest { by: pb::Group::Types.into(), ..Default::default() })
-                .await
+        "CountEvents" => {
+            invoke(
+                connection,
+                call,
+                pb::CountEventsRequest { by: pb::Group::Types.into(), ..Default::default() },
+            )
+            .await
         }
         "AgentState" | "AgentEvents" => {
             invoke(connection, call, pb::AgentRequest { agent: AGENT.into(), since_height: 0 }).await
@@ -321,7 +363,8 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
             // The node of this test expects no bridge, and says so only to a client that has the right.
             let is_missing = is_missing || (expected == OK && row.starts_with("cybermesh.api.v1.Bridge/"));
             // The permission `chain` alone shows no event.
-            let is_missing = is_missing || (*name == "bridge" && *row == "GET /v1/events/{id}");
+            let is_missing =
+                is_missing || (*name == "bridge" && ["GetEvent", "GET /v1/events/{id}"].contains(row));
             let expected = if is_missing { "404 api.not_found" } else { expected };
             let found = call(client, client.over(channel.clone()), row, &items).await;
             if found != expected {

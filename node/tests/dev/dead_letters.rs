@@ -111,7 +111,13 @@ fn event_record(page: &Value) -> Value {
     let found =
         page["records"].as_array().unwrap().iter().find(|record| record["topic"] == "control.events.v1");
     let bytes = STANDARD.decode(found.unwrap()["record"].as_str().unwrap()).unwrap();
-    cybermesh_api::json::record(Height::ZERO, 0, 0, &ControlRecord::decode(&bytes[..]).unwrap().leaf.unwrap())
+    cybermesh_answers::pb::Record::new(
+        Height::ZERO,
+        0,
+        0,
+        &ControlRecord::decode(&bytes[..]).unwrap().leaf.unwrap(),
+    )
+    .to_json()
 }
 
 /// Returns the number of redrives with an outcome.

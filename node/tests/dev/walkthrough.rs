@@ -37,7 +37,7 @@ impl Dev {
         let sign = format!("event sign event.json --key producers/{producer}.key --out event.bin --force");
         let signed = self.expect(&sign, "result", "signed");
         let sent = self.expect("event send event.bin", "outcome", "event.applied");
-        assert_eq!(sent["event_id"], signed["event_id"]);
+        assert_eq!(sent["event_id"], signed["id"]);
         sent["event_id"].as_str().unwrap().to_owned()
     }
 }

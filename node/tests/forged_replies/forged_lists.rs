@@ -9,12 +9,12 @@ use prost::Message as _;
 use super::{ProxiedClient, node_with_blocks};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn event_list_refuses_a_forged_event_and_ignores_a_forged_name() {
+async fn event_list_refuses_a_forged_field() {
     let node = node_with_blocks();
     let proxied = ProxiedClient::new(&node).await;
-    let list = async |forgery: fn(&mut [pb::FoundEvent])| -> Output {
+    let list = async |forgery: fn(&mut [pb::Item])| -> Output {
         proxied.forge(move |bytes| {
-            if let Ok(mut reply) = pb::SearchReply::decode(bytes.as_slice())
+            if let Ok(mut reply) = pb::EventList::decode(bytes.as_slice())
                 && reply.events.len() == 3
             {
                 forgery(&mut reply.events);
@@ -34,11 +34,12 @@ async fn event_list_refuses_a_forged_event_and_ignores_a_forged_name() {
     };
     let honest = list(|_| {}).await;
     assert!(honest.stdout.starts_with(b"3 events"), "{honest:?}");
-    assert_eq!(list(|events| events[0].producer = "another".into()).await.stdout, honest.stdout);
-    let forgeries: [fn(&mut [pb::FoundEvent]); 5] = [
+
+    let forgeries: [fn(&mut [pb::Item]); 6] = [
+        |events| events[0].producer_name = Some("another".into()),
         |events| events[1] = events[0].clone(),
-        |events| events[0].time_ms += 1,
-        |events| events[0].outcome = Code::PolicyDenied.number().into(),
+        |events| events[0].time = None,
+        |events| events[0].outcome = Some(pb::Outcome::new(Code::PolicyDenied.number().into())),
         |events| events[0].event = events[1].event.clone(),
         |events| events[0].index += 1,
     ];

@@ -3,9 +3,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use cybermesh_answers::Question as _;
 use cybermesh_api::pb;
-use cybermesh_executor::rows::{RuleAction, RuleRow, Space, decode};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::rows::{RuleAction, RuleRow, Space, decode};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::RULE_REQUEST_TYPE;
@@ -52,7 +53,7 @@ fn add_rule(rows: &mut Vec<pb::StateRow>) {
 async fn list_with_a_dropped_added_or_altered_rule_is_refused() {
     let node = node_with_rules();
     let mut proxied = ProxiedClient::new(&node).await;
-    let honest = proxied.client.rules(Some("acme")).await.unwrap();
+    let honest = rules(&mut proxied, Some("acme")).await.unwrap();
     assert_eq!(honest.rules.len(), 3);
     let forgeries: [fn(&mut Vec<pb::StateRow>); 7] = [
         Vec::clear,
@@ -69,14 +70,14 @@ async fn list_with_a_dropped_added_or_altered_rule_is_refused() {
     for (number, forgery) in forgeries.into_iter().enumerate() {
         forge_rules(&proxied, forgery);
         for tenant in [Some("acme"), None] {
-            let failure = proxied.client.rules(tenant).await.unwrap_err();
+            let failure = rules(&mut proxied, tenant).await.unwrap_err();
             let refusal = (failure.exit, failure.refusal_code());
             assert_eq!(refusal, (Exit::VerificationFailed, Some(Code::StateProofRoot)), "forgery {number}");
         }
     }
     // A short page is no forgery, because the client asks for the rest.
     forge_rules(&proxied, |rows| rows.truncate(1));
-    assert_eq!(proxied.client.rules(Some("acme")).await.unwrap(), honest);
+    assert_eq!(rules(&mut proxied, Some("acme")).await.unwrap(), honest);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,11 +96,11 @@ async fn list_begins_again_a_few_times_when_its_height_is_dropped() {
             }
         }
     });
-    let list = proxied.client.rules(None).await.unwrap();
-    assert_eq!((list.decision.height.get(), list.rules.len()), (16, 3));
+    let list = rules(&mut proxied, None).await.unwrap();
+    assert_eq!((list.as_of.unwrap().height, list.rules.len()), (16, 3));
 
     drops.store(10, Ordering::SeqCst);
-    assert_eq!(proxied.client.rules(None).await.unwrap_err().refusal_code(), Some(Code::ApiPruned));
+    assert_eq!(rules(&mut proxied, None).await.unwrap_err().refusal_code(), Some(Code::ApiPruned));
     assert_eq!(drops.load(Ordering::SeqCst), 7);
 }
 
@@ -121,7 +122,7 @@ async fn list_has_the_rules_of_all_paths_or_is_refused() {
     for (scope, count) in
         [(None, 20), (Some("acme/edge"), 20), (Some("acme/edge/host-1"), 1), (Some("acme/ed"), 0)]
     {
-        assert_eq!(proxied.client.rules(scope).await.unwrap().rules.len(), count, "{scope:?}");
+        assert_eq!(rules(&mut proxied, scope).await.unwrap().rules.len(), count, "{scope:?}");
     }
     for hidden in [Space::Scopes, Space::Rules] {
         proxied.forge(move |bytes| {
@@ -131,10 +132,15 @@ async fn list_has_the_rules_of_all_paths_or_is_refused() {
             });
             *bytes = reply.encode_to_vec();
         });
-        assert_eq!(
-            proxied.client.rules(None).await.unwrap_err().exit,
-            Exit::VerificationFailed,
-            "{hidden:?}"
-        );
+        assert_eq!(rules(&mut proxied, None).await.unwrap_err().exit, Exit::VerificationFailed, "{hidden:?}");
     }
+}
+
+/// Builds the list from single calls of `Subtree`, as a client does with lists that are too large for a proof.
+async fn rules(
+    proxied: &mut ProxiedClient,
+    scope: Option<&str>,
+) -> Result<pb::RuleList, cybermesh_service::Failure> {
+    let question = pb::ListRulesRequest { tenant: scope.unwrap_or_default().into(), ..Default::default() };
+    proxied.client.read(|state| question.answer(state)).await
 }

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_api::pb;
 use cybermesh_engine::EngineHandle;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::state_proof::subtree_of;
 use cybermesh_proto::{Digest, ItemId};
 use cybermesh_state::store::Log;
@@ -24,7 +24,8 @@ use crate::test_node::rights::grant;
 const REQUESTS: usize = 600;
 /// A slow request can find the rights of its height pruned, and the client must then repeat it.
 const NOT_READY: &str = "503 node.not_ready";
-const METHODS: [&str; 8] = ["Row", "Rows", "Subtree", "Block", "AuditLeaves", "Item", "Decisions", "Heights"];
+const METHODS: [&str; 8] =
+    ["Row", "Rows", "Subtree", "GetHeight", "AuditLeaves", "Item", "Decisions", "Heights"];
 
 /// Decides blocks up to this height. Every tenth block has 12 findings, so the audit log also fills its tiles.
 fn grow(node: &mut Node, height: u64) {
@@ -131,7 +132,7 @@ impl Fuzzer {
         format!("11.0.{}.{}", seq / 256, seq % 256)
     }
 
-    async fn grpc(&mut self, mut grpc: Grpc) {
+    async fn grpc(&mut self, mut grpc: Grpc, client: Client) {
         let method = *self.rng.pick(&METHODS);
         let (height, from_height, limit) = (self.height(), self.certified_height(), self.count());
         let before = self.rng.clone();
@@ -149,8 +150,14 @@ impl Fuzzer {
                 let from = self.rng.pick(&hashes).clone();
                 grpc.subtree(pb::SubtreeRequest { subtree, height, from }).await.map(drop)
             }
-            "Block" => {
-                grpc.block(pb::BlockRequest { height, from_item: self.count(), items: limit }).await.map(drop)
+            "GetHeight" => {
+                let request = pb::GetHeightRequest {
+                    height,
+                    page_token: self.count().to_string(),
+                    page_size: Some(limit),
+                    proof: true,
+                };
+                client.queries().await.get_height(request).await.map(drop)
             }
             "AuditLeaves" => {
                 let state = &self.engine.state;
@@ -189,17 +196,17 @@ impl Fuzzer {
         let (height, index, address) = (self.height(), self.count(), self.address());
         let path = match self.rng.below(13) {
             0 => format!("/v1/decisions/{height}"),
-            1 => format!("/v1/blocks/{height}?from={index}"),
+            1 => format!("/v1/blocks/{height}?page_token={index}"),
             2 => format!("/v1/state/ip/{address}?height={height}&proof=true"),
-            3 => format!("/v1/rules?kind=ip&value={address}&height={height}"),
-            4 => format!("/v1/events?kind=ip&value={address}&from={height}-{index}"),
-            5 => format!("/events/{}?from={height}-{index}", "c".repeat(self.rng.index(600) + 1)),
-            6 => format!("/v1/events/{}?receipt=true&records=true", self.rng.pick(&self.ids)),
+            3 => format!("/v1/subjects/{address}?proof=true&height={height}"),
+            4 => format!("/v1/events?kind=ip&subject={address}&page_token={height}-{index}"),
+            5 => format!("/events/{}?page_token={height}-{index}", "c".repeat(self.rng.index(600) + 1)),
+            6 => format!("/v1/events/{}?proof=true&records=true", self.rng.pick(&self.ids)),
             7 => format!("/v1/epoch-changes?from_epoch={}", self.near(&[2])),
             8 => self.rng.pick(&["/v1/validators", "/keys/jwks-pqc"]).to_string(),
             9 => format!("/v1/subtrees/{}/acme?height={height}", self.rng.pick(&["rules", "scores"])),
             10 => format!("/v1/top/subjects?since={}", self.time_ms(height)),
-            11 => format!("/v1/events?order=oldest&until={}", self.time_ms(height)),
+            11 => format!("/v1/events?oldest_first=true&until={}", self.time_ms(height)),
             _ => format!("/v1/decisions/stream?after={}-{}", self.certified_height() - 1, u32::MAX),
         };
         let mut reply = client.get(&path).await;
@@ -225,7 +232,7 @@ impl Fuzzer {
     async fn send(&mut self, requests: usize) {
         for _ in 0..requests {
             let (client, grpc) = self.clients[usize::from(self.rng.once_in(5))].clone();
-            if self.rng.once_in(3) { self.http(client).await } else { self.grpc(grpc).await }
+            if self.rng.once_in(3) { self.http(client).await } else { self.grpc(grpc, client).await }
         }
     }
 

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use cybermesh_executor::rows::ProducerId;
 use cybermesh_executor::window::is_used;
 use cybermesh_keys::Signer as _;
+use cybermesh_model::rows::ProducerId;
 use cybermesh_server::home::Home;
 use serde_json::json;
 

@@ -6,8 +6,8 @@ use std::path::Path;
 use cybermesh_crash::disk::{Disk, Survival};
 use cybermesh_crash::power_cut;
 use cybermesh_crash::trace::{self, Step};
-use cybermesh_executor::chain::Chain;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::chain::Chain;
 use cybermesh_server::home::Home;
 
 use crate::common::Workspace;

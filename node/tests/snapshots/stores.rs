@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::chain::Chain;
-use cybermesh_executor::rows::Space;
 use cybermesh_keys::Fast;
+use cybermesh_model::chain::Chain;
+use cybermesh_model::rows::Space;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::decode_canonical;

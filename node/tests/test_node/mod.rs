@@ -11,12 +11,12 @@ use std::sync::Arc;
 use cybermesh_client::Endpoint;
 use cybermesh_engine::{Admitted, CertifiedHead, EngineHandle, NodeState, Status, Submission, Submissions};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
 use cybermesh_fixtures::events::{anomaly, bundle};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::consensus::*;
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::genesis::{Genesis, Reach, TopicPartitions, TrustedGenesis};
@@ -442,7 +442,13 @@ pub async fn serve_grpc_with(engine: EngineHandle, shared: &Shared) -> (Endpoint
     let listener = bind(&settings, shared).await.unwrap();
     let endpoint = endpoint_at(&listener.address().to_string());
     let (stop, stopped) = oneshot::channel::<()>();
-    tokio::spawn(serve(engine, Arc::new(Vec::new), listener, None, async move { drop(stopped.await) }));
+    tokio::spawn(serve(
+        engine,
+        cybermesh_server::api::http::AnsweringNode::alone("node-1"),
+        listener,
+        None,
+        async move { drop(stopped.await) },
+    ));
     (endpoint, stop)
 }
 

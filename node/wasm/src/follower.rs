@@ -1,13 +1,10 @@
-//! Verifies the decisions and rows in HTTP replies with a light client.
+//! Verifies the decisions in HTTP replies with a light client.
 
-use cybermesh_executor::rows::{Row, decode};
+use cybermesh_answers::pb;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Epoch, Refusal};
-use cybermesh_verify::replies::{ClaimedDecision, check_row};
+use cybermesh_verify::replies::ClaimedDecision;
 use cybermesh_verify::{EpochMemory, LightClient, PureRust};
-
-use crate::request::Fields;
 
 /// The light client of the open chain.
 pub(crate) struct Follower {
@@ -41,33 +38,11 @@ impl Follower {
     }
 
     /// Verifies the proof of a decision. `height` is the requested height, or 0 for the newest.
-    pub(crate) fn decision(&mut self, proof: Fields<'_>, height: u64) -> Result<Decision, Refusal> {
-        let claimed = ClaimedDecision::decode(
-            &proof.bytes("decision")?,
-            &proof.bytes("certificate")?,
-            &proof.bytes("newer")?,
-            &proof.byte_list("path")?,
-        )?;
+    pub(crate) fn decision(&mut self, proof: Option<&pb::Proven>, height: u64) -> Result<Decision, Refusal> {
+        let missing = || Refusal::new(Code::WireMalformed, "the reply contains no decision");
+        let pb::Proven { decision, certificate, newer, path } = proof.ok_or_else(missing)?;
+        let claimed = ClaimedDecision::decode(decision, certificate, newer, path)?;
         self.require(claimed.epoch())?;
         claimed.check(&mut self.light_client, height, &PureRust)
     }
-
-    /// Verifies a reply of `/v1/state`, and decodes the row if it exists.
-    pub(crate) fn row<R: Row>(
-        &mut self,
-        reply: Fields<'_>,
-        key: &[u8],
-        height: u64,
-    ) -> Result<(Decision, Option<R>), Refusal> {
-        let proof = reply.get("proof");
-        let decision = self.decision(proof.get("decision"), height)?;
-        let row = decode_row(&check_row(&proof.bytes("row")?, key, &decision)?)?;
-        Ok((decision, row))
-    }
-}
-
-/// Decodes the value of a proven row. A failure means that the node is newer than this module.
-fn decode_row<R: Row>(proof: &StateProof) -> Result<Option<R>, Refusal> {
-    let row = proof.value.as_ref().map(|value| decode(proof.key.as_slice(), value.as_slice())).transpose();
-    row.map_err(|error| Refusal::new(Code::WireVersion, error.to_string()))
 }

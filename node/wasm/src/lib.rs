@@ -1,4 +1,4 @@
-//! The verifier of the console: `cybermesh-verify` and `cybermesh-executor` as a WebAssembly module.
+//! The verifier of the console: `cybermesh-verify` and `cybermesh-answers` as a WebAssembly module.
 //!
 //! **Promises.** A value is built only from bytes that are proven against the genesis hash, and that answer the
 //! question in the request. The module has no imports, so it can neither send anything nor read a clock.
@@ -15,29 +15,23 @@
 //! assert_eq!(answer["value"]["steps"][1]["state"], "failed");
 //! ```
 
-mod agents;
+mod answers;
 pub mod exports;
 mod follower;
-mod object;
 mod receipt;
 mod request;
-mod rules;
-mod subject;
-mod subtree;
 mod validators;
-mod views;
 
-use cybermesh_executor::rows::{KeyRow, Space, keys};
+use cybermesh_answers::pb;
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::tagged;
-use cybermesh_proto::{ChainId, Code, Kid, Refusal};
-use cybermesh_verify::replies::{check_block, follow_epochs};
+use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_verify::replies::follow_epochs;
 use cybermesh_verify::{LightClient, PureRust};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use follower::Follower;
-use object::object;
 use request::Fields;
 
 /// The largest integer that JavaScript represents exactly.
@@ -58,9 +52,9 @@ impl Session {
         };
         let needs_epoch = self.follower.as_mut().is_some_and(|one| std::mem::take(&mut one.needs_epoch));
         let mut answer = match result {
-            Ok(value) => object!({ "ok": true, "value": value }),
+            Ok(value) => json!({ "ok": true, "value": value }),
             Err(refusal) => {
-                object!({ "ok": false, "failure": views::failure(&refusal), "needs_epoch": needs_epoch })
+                json!({ "ok": false, "failure": failure(&refusal), "needs_epoch": needs_epoch })
             }
         };
         quote_large_numbers(&mut answer);
@@ -95,40 +89,29 @@ fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -
             follow_epochs(&mut follower.light_client, &reply.byte_list("epoch_changes")?, &PureRust)?;
             Ok(Value::Null)
         }
-        "block" => {
-            let decision = follower.decision(reply.get("proof"), request.number("height")?)?;
-            let set = &follower.light_client.committee_of(decision.epoch)?.set;
-            let header = check_block(&reply.bytes("block")?, &decision)?.map(|block| {
-                let header = block.header;
-                object!({
-                    "proposer": views::name(set, header.proposer),
-                    "view": header.view.get(),
-                    "time_ms": header.time_us.get() / 1000,
-                    "batches": header.batch_count.get(),
-                })
-            });
-            Ok(views::proven(
-                &decision,
-                object!({ "decision": views::decision(&decision), "header": header }),
-            ))
+        "GetSubject" => follower.ask::<pb::GetSubjectRequest>(request, None),
+        "GetRow" => follower.ask::<pb::GetRowRequest>(request, None),
+        "ListRules" => follower.ask::<pb::ListRulesRequest>(request, None),
+        "ListPendingRules" => follower.ask::<pb::ListPendingRulesRequest>(request, None),
+        "ListPolicies" => follower.ask::<pb::ListPoliciesRequest>(request, None),
+        "ListAgents" => follower.ask::<pb::ListAgentsRequest>(request, None),
+        "ListDetectors" => follower.ask::<pb::ListDetectorsRequest>(request, Some(request.parse("reply")?)),
+        "ListValidators" => {
+            validators::newest(follower, reply)?;
+            follower.ask::<pb::ListValidatorsRequest>(request, Some(request.parse("reply")?))
         }
-        "key" => {
-            let key = keys::by_kid(Space::Keys, &Kid(request.digest("kid")?));
-            let (decision, row) = follower.row::<KeyRow>(reply, &key, 0)?;
-            Ok(views::proven(&decision, row.map(|row| row.subject.as_str().to_owned()).into()))
-        }
-        "item" => receipt::item(&follower.light_client, request),
-        "validators" => validators::ring(follower, request),
+        "GetEvent" => follower.event(request),
+        "GetHeight" => follower.height(request),
+        "GetStatus" => follower.status(request),
+        "next_page" => follower.next_page(request),
+        "presence" => validators::presence(follower, request),
         "epochs" => validators::epochs(follower, reply),
-        "subject" => subject::subject(follower, request),
-        "next_page" => subtree::next_page(follower, request),
-        "tenants" => Ok(subtree::tenants(follower, request, 0)?.1.into()),
-        "paths" => subtree::paths(follower, request),
-        "agents" => agents::fleet(follower, request),
-        "coverage" => agents::coverage(follower, request),
-        "rules" => rules::list(follower, request),
         _ => Err(Refusal::new(Code::ApiArgument, "unknown operation")),
     }
+}
+
+fn failure(Refusal { code, note, .. }: &Refusal) -> Value {
+    json!({ "code": code.name(), "meaning": code.meaning(), "remedy": code.remedy(), "detail": note })
 }
 
 fn quote_large_numbers(value: &mut Value) {

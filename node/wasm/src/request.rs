@@ -2,7 +2,6 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_executor::subject::Subject;
 use cybermesh_proto::{Code, Digest, Refusal};
 use serde_json::Value;
 
@@ -32,25 +31,14 @@ impl<'a> Fields<'a> {
         self.optional_text(name).and_then(Digest::from_hex).ok_or_else(invalid)
     }
 
-    /// Parses the fields `kind` and `value`.
-    pub(crate) fn subject(self) -> Result<Subject, Refusal> {
-        let subject = Subject::parse(self.text("kind")?, self.text("value")?);
-        subject.ok_or_else(|| Refusal::new(Code::ApiArgument, "the subject is invalid for its kind"))
+    /// Parses a field that has the JSON of a message.
+    pub(crate) fn parse<T: serde::de::DeserializeOwned>(self, name: &str) -> Result<T, Refusal> {
+        T::deserialize(&self.0[name]).map_err(|_| invalid(name))
     }
 
     /// Returns the entries of a list. A missing list is empty.
     pub(crate) fn list(self, name: &str) -> impl Iterator<Item = Self> + use<'a> {
-        self.get(name).entries()
-    }
-
-    /// Returns the entries of this value. Any value other than a list has none.
-    pub(crate) fn entries(self) -> impl Iterator<Item = Self> + use<'a> {
-        self.0.as_array().into_iter().flatten().map(Self)
-    }
-
-    /// Returns the first entry of this list, or null.
-    pub(crate) fn first(self) -> Self {
-        Self(&self.0[0])
+        self.0[name].as_array().into_iter().flatten().map(Self)
     }
 
     /// Decodes base64. A missing field is empty, as in protobuf.

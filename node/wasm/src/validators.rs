@@ -1,27 +1,23 @@
-//! Lists the validators with their verified heartbeats, and the epochs.
+//! Verifies the heartbeats of the validators, and lists the epochs.
 
 use std::ops::RangeInclusive;
 
-use cybermesh_executor::rows::keys;
 use cybermesh_proto::consensus::{Decision, HeartbeatStatement, Validator, ValidatorSet};
 use cybermesh_proto::{Code, Epoch, Refusal};
 use cybermesh_verify::PureRust;
-use cybermesh_verify::replies::{check_heartbeat, check_row};
-use serde_json::Value;
+use cybermesh_verify::replies::check_heartbeat;
+use serde_json::{Value, json};
 
+use crate::answers::proven;
 use crate::follower::Follower;
-use crate::object::object;
 use crate::request::Fields;
-use crate::views;
 
 /// A heartbeat counts if it is within 5 s of the reference time.
 const PRESENT_MS: u64 = 5000;
 
-/// Verifies the decision and the epoch row in a reply of `/v1/validators`.
-fn newest(follower: &mut Follower, reply: Fields<'_>) -> Result<Decision, Refusal> {
-    let proof = reply.get("proof");
-    let decision = follower.decision(proof.get("decision"), 0)?;
-    check_row(&proof.bytes("row")?, &keys::epoch(decision.epoch), &decision)?;
+/// Verifies the decision in a reply of `/v1/validators`.
+pub(crate) fn newest(follower: &mut Follower, reply: Fields<'_>) -> Result<Decision, Refusal> {
+    let decision = follower.decision(Some(&reply.get("proof").parse("decision")?), 0)?;
     // After the last decision of an epoch, the heartbeats already belong to the next epoch.
     let epoch = if decision.ends_epoch() { decision.epoch.next() } else { decision.epoch };
     follower.require(epoch)?;
@@ -32,17 +28,21 @@ fn newest(follower: &mut Follower, reply: Fields<'_>) -> Result<Decision, Refusa
     Ok(decision)
 }
 
-/// Returns the validators of the newest decision's epoch. `now_ms` in the request is the browser's clock.
-pub(crate) fn ring(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
+/// Says which validators are present, in their order. `now_ms` in the request is the browser's clock.
+pub(crate) fn presence(follower: &mut Follower, request: Fields<'_>) -> Result<Value, Refusal> {
     let reply = request.get("reply");
     let now_ms = request.number("now_ms")?;
     let decision = newest(follower, reply)?;
     let light_client = &follower.light_client;
-    let set = &light_client.committee_of(decision.epoch)?.set;
+    let set = &light_client.committee().set;
     let heartbeat = |validator: &Validator| {
         let entry =
             reply.list("validators").find(|one| one.optional_text("name") == Some(validator.name.as_str()));
-        let Some(entry) = entry.filter(|one| !one.get("heartbeat").0.is_null()) else { return Ok(None) };
+        let Some(entry) =
+            entry.map(|entry| entry.get("link")).filter(|one| !one.get("heartbeat").0.is_null())
+        else {
+            return Ok(None);
+        };
         check_heartbeat(&entry.bytes("heartbeat")?, validator, light_client, &PureRust).map(Some)
     };
     let heartbeats: Vec<Result<_, Refusal>> = set.iter().map(heartbeat).collect();
@@ -51,30 +51,24 @@ pub(crate) fn ring(follower: &mut Follower, request: Fields<'_>) -> Result<Value
     let is_present = |time_ms: u64| window.contains(&time_ms);
     let newest_ms = times.iter().filter(|time_ms| is_present(**time_ms)).max();
     // A client without the permission `node` gets no heartbeats, so presence is unknown.
-    let is_known = reply.list("validators").any(|one| one.0.get("heartbeat").is_some());
-    let validators = set.iter().zip(&heartbeats).enumerate().map(|(index, (validator, result))| {
+    let is_known = reply.list("validators").any(|one| one.0.get("link").is_some());
+    let validators = heartbeats.iter().map(|result| {
         let heartbeat = result.as_ref().ok().and_then(Option::as_ref);
-        object!({
-            "index": index,
-            "name": validator.name.as_str(),
-            "ed25519": validator.ed25519.to_string(),
+        json!({
             "present": is_known.then_some(heartbeat.map(time_ms).is_some_and(is_present)),
-            "heartbeat": heartbeat.map(|heartbeat| object!({
+            "heartbeat": heartbeat.map(|heartbeat| json!({
                 "time_ms": time_ms(heartbeat),
                 "age_ms": now_ms.checked_signed_diff(time_ms(heartbeat)),
                 "height": heartbeat.certified_height.get(),
             })),
-            "failure": result.as_ref().err().map(views::failure),
+            "failure": result.as_ref().err().map(crate::failure),
         })
     });
-    let value = object!({
-        "epoch": decision.epoch.get(),
-        "quorum": set.q(),
+    let value = json!({
         "validators": validators.collect::<Value>(),
-        "present": is_known.then_some(times.iter().filter(|time_ms| is_present(**time_ms)).count()),
         "newest_age_ms": newest_ms.and_then(|time_ms| now_ms.checked_signed_diff(*time_ms)),
     });
-    Ok(views::proven(&decision, value))
+    Ok(proven(&decision, &value))
 }
 
 fn time_ms(heartbeat: &HeartbeatStatement) -> u64 {
@@ -104,7 +98,7 @@ pub(crate) fn epochs(follower: &mut Follower, reply: Fields<'_>) -> Result<Value
         let committee = light_client.committee_of(Epoch::new(number))?;
         let set = &committee.set;
         let before = &light_client.committee_of(Epoch::new(number.saturating_sub(1)))?.set;
-        epochs.push(object!({
+        epochs.push(json!({
             "epoch": number,
             "protocol": committee.protocol,
             "from_height": committee.root.height.next().get(),
@@ -115,7 +109,7 @@ pub(crate) fn epochs(follower: &mut Follower, reply: Fields<'_>) -> Result<Value
             "new_keys": names(set, &|one| namesake(before, one).is_some_and(|old| old != one)),
         }));
     }
-    Ok(views::proven(&decision, epochs.into()))
+    Ok(proven(&decision, &epochs.into()))
 }
 
 fn names(set: &ValidatorSet, is_wanted: &dyn Fn(&Validator) -> bool) -> Value {

@@ -1,11 +1,11 @@
 //! The contract between a node and its clients. The crate has no server and no client logic.
 //!
-//! - [`pb`] has the gRPC messages and the service, generated from the `.proto` files beside this crate.
+//! - [`pb`] has the gRPC messages and services, generated from `proto/cybermesh/api`, with the answer types.
 //! - [`status`] carries a refusal with its stable code in a gRPC status.
-//! - [`json`] has the readable forms of events and records, which the HTTP API and the forwarder share.
 
-pub mod json;
 pub mod status;
+
+pub use cybermesh_answers::utc_from_ms;
 
 /// A reply may contain the largest receipt (64 MiB) plus 1 MiB. Only a chain with about a thousand epochs has
 /// such receipts.
@@ -20,8 +20,26 @@ pub const OUTCOMES_MAX: usize = 4096;
 /// The generated protobuf messages and service. The `.proto` files document them.
 #[allow(missing_docs, clippy::all, clippy::unwrap_used)]
 pub mod pb {
+    pub use cybermesh_answers::pb::*;
+
     tonic::include_proto!("cybermesh.api.v1");
 
     /// The encoded file descriptors for gRPC reflection.
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+}
+
+/// Makes a call of `Query` that a type names, for code that treats all questions alike.
+pub async fn ask<C, Q>(channel: C, question: Q) -> Result<tonic::Response<Q::Answer>, tonic::Status>
+where
+    C: tonic::client::GrpcService<tonic::body::Body, ResponseBody = tonic::body::Body>,
+    Q: cybermesh_answers::Call,
+{
+    let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    grpc.ready().await.map_err(|error| tonic::Status::from_error(error.into()))?;
+    grpc.unary(
+        tonic::Request::new(question),
+        tonic::codegen::http::uri::PathAndQuery::from_static(Q::PATH),
+        tonic_prost::ProstCodec::default(),
+    )
+    .await
 }

@@ -1,50 +1,36 @@
 //! Converts between a refusal and a gRPC status that carries a `google.rpc.ErrorInfo`.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use cybermesh_proto::{Code, Refusal};
-use prost::Message as _;
 use tonic::Status;
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::pb;
 
 /// The `ErrorInfo` domain of CyberMesh's codes.
 const DOMAIN: &str = "cybermesh";
-const ERROR_INFO: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 /// The entry of the `ErrorInfo`'s metadata that carries [`Refusal::retry_after_ms`].
 const RETRY_AFTER_MS: &str = "retry_after_ms";
 /// The entry that carries [`Refusal::event`].
 const EVENT: &str = "event";
 
-/// The `google.rpc.Status` message, which standard gRPC tools can decode.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Details {
-    #[prost(int32, tag = "1")]
-    code: i32,
-    #[prost(string, tag = "2")]
-    message: String,
-    #[prost(message, repeated, tag = "3")]
-    details: Vec<Any>,
-}
-
-/// The `google.protobuf.Any` message.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Any {
-    #[prost(string, tag = "1")]
-    type_url: String,
-    #[prost(bytes = "vec", tag = "2")]
-    value: Vec<u8>,
-}
-
-/// The `google.rpc.ErrorInfo` message.
-#[derive(Clone, PartialEq, prost::Message)]
-struct ErrorInfo {
-    #[prost(string, tag = "1")]
-    reason: String,
-    #[prost(string, tag = "2")]
-    domain: String,
-    #[prost(btree_map = "string, string", tag = "3")]
-    metadata: BTreeMap<String, String>,
+/// A refusal with its stable code and a remedy (RFC 9457).
+#[derive(serde::Serialize, utoipa::ToSchema)]
+#[allow(missing_docs)]
+pub struct ProblemDocument {
+    pub r#type: String,
+    /// The meaning of the code.
+    pub title: &'static str,
+    pub status: u16,
+    /// The details for people. Programs read `code`.
+    pub detail: String,
+    pub code: &'static str,
+    pub number: u16,
+    pub remedy: &'static str,
+    /// The position in a refused bundle of the event at fault, from 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub event: Option<u8>,
 }
 
 /// Encodes a refusal as a gRPC status.
@@ -54,20 +40,14 @@ pub fn from_refusal(refusal: &Refusal) -> Status {
     let wait = refusal.retry_after_ms.map(|ms| (RETRY_AFTER_MS, ms.to_string()));
     let event = refusal.event.map(|index| (EVENT, index.to_string()));
     let entries = metadata.into_iter().chain(wait).chain(event);
-    let metadata = entries.map(|(key, value)| (key.to_owned(), value)).collect();
-    let info = ErrorInfo { reason: code.name().to_owned(), domain: DOMAIN.to_owned(), metadata };
-    let details = vec![Any { type_url: ERROR_INFO.to_owned(), value: info.encode_to_vec() }];
-    let grpc = kind(code);
-    let message = refusal.note.to_string();
-    let details = Details { code: grpc as i32, message: message.clone(), details };
-    Status::with_details(grpc, message, details.encode_to_vec().into())
+    let metadata: HashMap<_, _> = entries.map(|(key, value)| (key.to_owned(), value)).collect();
+    let details = ErrorDetails::with_error_info(code.name(), DOMAIN, metadata);
+    Status::with_error_details(kind(code), refusal.note.as_ref(), details)
 }
 
 /// Decodes the refusal in a status, or returns `None` if the status carries no CyberMesh code.
 pub fn to_refusal(status: &Status) -> Option<Refusal> {
-    let details = Details::decode(status.details()).ok()?.details;
-    let info = details.into_iter().find(|any| any.type_url == ERROR_INFO)?;
-    let info = ErrorInfo::decode(info.value.as_slice()).ok()?;
+    let info = status.get_details_error_info()?;
     let number = info.metadata.get("number").filter(|_| info.domain == DOMAIN)?;
     let code = Code::from_number(number.parse().ok()?)?;
     let retry_after_ms = info.metadata.get(RETRY_AFTER_MS).and_then(|ms| ms.parse().ok());

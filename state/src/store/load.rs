@@ -5,11 +5,11 @@
 use std::path::Path;
 
 use cybermesh_executor::applied::{Quarantined, Writes};
-use cybermesh_executor::rows::keys::single;
-use cybermesh_executor::rows::{Space, decode as decode_row};
 use cybermesh_executor::secret::Secret;
 use cybermesh_executor::tree::{Tree, TreeUpdate};
-use cybermesh_executor::view::Row;
+use cybermesh_model::rows::keys::single;
+use cybermesh_model::rows::{Space, decode as decode_row};
+use cybermesh_model::view::Row;
 use cybermesh_proto::merkle::Frontier;
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{BlockId, DecisionHash, Digest, Height, TimeUs};

@@ -6,8 +6,8 @@
 use std::path::Path;
 
 use cybermesh_executor::block::outlook;
-use cybermesh_executor::chain::{COMMITS, Chain, EPOCHS};
 use cybermesh_executor::outbound;
+use cybermesh_model::chain::{COMMITS, Chain, EPOCHS};
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Header;
 use cybermesh_proto::snapshot::{BLOCKS_MAX, PastBlock, SnapshotHead, TileSpan, TiledLog};

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use cybermesh_executor::tree::{Scan, Tree, TreeView};
-use cybermesh_executor::view::{Row, View, ViewError};
+use cybermesh_model::view::{Row, View, ViewError};
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{Digest, Height};
 

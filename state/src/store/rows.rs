@@ -12,10 +12,10 @@
 use std::collections::BTreeMap;
 
 use cybermesh_executor::applied::{Applied, Writes};
-use cybermesh_executor::rows::Space;
-use cybermesh_executor::rows::keys::describe_subtree;
 use cybermesh_executor::tree::{Builder, Tree, TreeUpdate};
-use cybermesh_executor::view::{Row, ViewError};
+use cybermesh_model::rows::Space;
+use cybermesh_model::rows::keys::describe_subtree;
+use cybermesh_model::view::{Row, ViewError};
 use cybermesh_proto::state_proof::{Entry, key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height};
 

@@ -2,7 +2,7 @@
 
 use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::tree::TreeView;
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::consensus::{BatchRef, Decision};
 use cybermesh_proto::merkle::{leaf_hash, root_of};
 use cybermesh_proto::state_proof::{key_hash, value_hash};

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError};
 
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::tree::{self, Scan, Tree, TreeUpdate, TreeView};
-use cybermesh_executor::view::{Row, View, ViewError};
+use cybermesh_model::view::{Row, View, ViewError};
 use cybermesh_proto::state_proof::{StateProof, key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height, TimeUs};
 

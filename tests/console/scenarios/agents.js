@@ -58,7 +58,7 @@ export const tests = {
     const proxy = await startProxy(cluster.origin);
     const tab = await openConsole(proxy.origin, cluster.genesis);
     for (const [route, kind] of [['/agents', 'agents'], [COVERAGE, 'agents'], ['/rules', 'scopes']]) {
-      proxy.rewrite = ({ path, json }) => path.startsWith(`/v1/subtrees/${kind}/acme`) && json.rows.pop();
+      proxy.rewrite = ({ path, json }) => (path.startsWith(`/v1/subtrees/${kind}/acme`) ? json.rows.pop() : json?.proof?.lists?.splice(0));
       await tab.visit(route);
       await tab.shows('state_proof.root');
       assert.ok(!(await tab.text()).includes(SCOPE));

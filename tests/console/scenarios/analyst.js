@@ -51,7 +51,7 @@ export const tests = {
     await tab.shows(/New blocks\s+1\s+in the last 7 days/);
     await tab.visit('/?since=2020-01-01&until=2020-01-02 12:00');
     await tab.shows(/New blocks\s+0\s+from 2020-01-01 00:00:00 UTC to 2020-01-02 12:00:00 UTC/);
-    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/top/subjects') && (json.complete_since_ms = Date.UTC(2021, 0));
+    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/top/subjects') && (json.as_of.complete_since = '2021-01-01T00:00:00.000Z');
     await tab.visit('/');
     await tab.shows('complete only since 2021-01-01 00:00:00 UTC');
     await tab.visit('/?since=soon');

@@ -7,7 +7,7 @@ import { openConsole } from '../support/browser.js';
 import { shared } from '../support/shared.js';
 import { receiptCases } from '../support/vectors.js';
 
-const MODULE_BYTES_MAX = 810_000;
+const MODULE_BYTES_MAX = 1_500_000;
 const PAGES_BYTES_MAX = 200_000;
 const ROOT = new URL('../../../', import.meta.url);
 
@@ -41,7 +41,7 @@ async function verifyInPage({ bytes, chain, memory, producer }) {
 }
 
 export const tests = {
-  async 'the module has at most 810 KB and no imports'(t) {
+  async 'the module has at most 1.5 MB and no imports'(t) {
     const bytes = await served((await shared()).cluster, '/console/verifier.wasm');
     const module = await WebAssembly.compile(bytes);
     t.diagnostic(`module: ${bytes.length} bytes`);

@@ -17,8 +17,9 @@ const BLOCKED = 'is blocked';
 const PAYLOAD = '412 failed logins';
 
 const ofDecision = (prefix) => [`${prefix}.decision`, `${prefix}.certificate`];
-const OF_ROW = ['proof.row', ...ofDecision('proof.decision')];
+const OF_ROW = ['proof.rows.0', ...ofDecision('proof.decision')];
 const OF_LIST = ['entry', 'rows.0.key', 'rows.0.value'];
+const SUBJECT = '/v1/subjects/';
 const TENANTS = '/v1/subtrees/tenants/';
 const ACME_RULES = '/v1/subtrees/rules/acme';
 
@@ -28,15 +29,16 @@ const PROVEN = [
   ['overview', '4 of 4', '/v1/validators', OF_ROW],
   ['overview', REASON, ACME_RULES, ['entry']],
   ['validators', 'online', '/v1/validators', OF_ROW],
-  ['event', PAYLOAD, '/v1/events/', ['receipt', 'records.0.record']],
-  ['event', 'This finding weighs', '/v1/state/ip/', ['proof.row']],
-  ['event', 'proposed the block', '/v1/blocks/', ['block']],
-  ['subject', BLOCKED, '/v1/state/ip/', OF_ROW],
-  ['subject', BLOCKED, '/v1/state/parameters', OF_ROW],
+  ['event', PAYLOAD, '/v1/events/', ['proof.receipt', 'proof.records.0']],
+  ['event', 'This finding weighs', SUBJECT, ['proof.rows.0']],
+  ['event', 'proposed the block', '/v1/blocks/', ['proof.block.block']],
+  ['subject', BLOCKED, SUBJECT, OF_ROW],
+  ['subject', BLOCKED, SUBJECT, OF_LIST.map((field) => `proof.lists.1.${field}`)],
   ['subject', BLOCKED, ACME_RULES, OF_LIST],
-  ['block', /decided \d+ item/, '/v1/blocks/', ['block', ...ofDecision('proof')]],
+  ['block', /decided \d+ item/, '/v1/blocks/', ['proof.block.block', 'proof.block.items.0.leaf', ...ofDecision('proof.block.decision')]],
   ['rules', REASON, ACME_RULES, OF_LIST],
-  ['rules', REASON, TENANTS, [...OF_LIST, ...ofDecision('decision')]],
+  ['rules', REASON, TENANTS, OF_LIST],
+  ['rules', REASON, '/v1/rules', ofDecision('proof.decision')],
 ];
 
 function flipped(bytes, position, length = bytes.length) {
@@ -51,7 +53,7 @@ function flip(answer, field, position) {
   const names = field.split('.');
   const last = names.pop();
   const parent = names.reduce((object, name) => object[name], answer.json);
-  const length = field === 'block' ? HEADER_BYTES_MIN : undefined;
+  const length = last === 'block' ? HEADER_BYTES_MIN : undefined;
   parent[last] = flipped(Buffer.from(parent[last], 'base64'), position, length).toString('base64');
 }
 
@@ -71,6 +73,8 @@ class Attack {
   async rewrite(prefix, change) {
     let changed = false;
     this.proxy.rewrite = (answer) => {
+      // The page fetches a list by itself only if the proof lacks it.
+      if (prefix.startsWith('/v1/subtrees/')) answer.json?.proof?.lists?.splice(0);
       if (!answer.path.startsWith(prefix)) return;
       change(answer);
       changed = true;
@@ -156,9 +160,9 @@ function falsifyEvent(json) {
   json.outcome.code = 'event.forged';
 }
 
-function falsifyScore({ content }) {
-  content.tenant = 'forged';
-  content.findings = [];
+function falsifyScore(json) {
+  Object.assign(json.scores[0], { tenant: 'forged', findings: [] });
+  json.rule.reason = 'forged';
 }
 
 function falsifyValidators(json) {
@@ -175,7 +179,7 @@ export const tests = {
     const target = await attack('rules', REASON);
     await target.rewrite(TENANTS, ({ json }) => (json.rows = json.rows.filter(({ key }) => !atob(key).endsWith('acme'))));
     await target.expectCode('a hidden tenant', 'proven complete');
-    await target.rewrite(ACME_RULES, (answer) => Object.assign(answer, { status: 403, json: { code: 'authz.deny.limits' } }));
+    await target.rewrite('/v1/rules', ({ json }) => json.proof.withheld.push(btoa('\x0bacme\0')));
     await target.tab.shows('It leaves out the rules of other tenants.');
     await target.expectAbsent('a refused tenant', 'complete for all tenants', 'acme');
   },
@@ -253,7 +257,7 @@ export const tests = {
 
   async 'the overview is not calm beside a failed proof'() {
     const target = await attack('overview', 'The cluster is healthy.');
-    for (const [prefix, field] of [['/v1/validators', 'proof.row'], [ACME_RULES, 'entry']]) {
+    for (const [prefix, field] of [['/v1/validators', 'proof.rows.0'], [ACME_RULES, 'entry']]) {
       await target.rewrite(prefix, (answer) => flip(answer, field, 0.5));
       await target.tab.proofs('failed').first().waitFor();
       await target.expectAbsent(prefix, 'The cluster is healthy.');
@@ -291,23 +295,21 @@ export const tests = {
   async 'a heartbeat with a flipped bit does not count'() {
     const target = await attack('overview', '4 of 4');
     for (const position of POSITIONS) {
-      await target.rewrite('/v1/validators', (answer) => flip(answer, 'validators.2.heartbeat', position));
+      await target.rewrite('/v1/validators', (answer) => flip(answer, 'validators.2.link.heartbeat', position));
       await target.tab.shows('3 of 4', 'node-3 is missing');
     }
-    await target.rewrite('/v1/validators', ({ json }) => (json.validators[2].heartbeat = json.validators[1].heartbeat));
+    await target.rewrite('/v1/validators', ({ json }) => (json.validators[2].link.heartbeat = json.validators[1].link.heartbeat));
     await target.tab.shows('3 of 4', 'node-3 is missing');
   },
 
-  async 'a name or a type with a flipped bit is replaced by a code'() {
-    for (const [value, prefix, field] of [['edge-1', '/v1/state/key/', 'proof.row'], [TYPE, '/v1/events/', 'receipt']]) {
-      const target = await attack('subject', value);
-      await target.rewrite(prefix, (answer) => flip(answer, field, 0.5));
-      await target.tab.shows(BLOCKED);
-      await target.expectCode(field);
-    }
+  async 'a type with a flipped bit is replaced by a code'() {
+    const target = await attack('subject', TYPE);
+    await target.rewrite('/v1/events/', (answer) => flip(answer, 'proof.receipt', 0.5));
+    await target.tab.shows(BLOCKED);
+    await target.expectCode('the receipt');
   },
 
-  'subject ignores the JSON beside its score': besideTest('subject', 'edge-2', '/v1/state/ip/', falsifyScore, 'forged'),
+  'subject ignores the JSON beside its score': besideTest('subject', 'edge-2', SUBJECT, falsifyScore, 'forged'),
   'event ignores the JSON beside the proof': besideTest('event', PAYLOAD, '/v1/events/', falsifyEvent, /forged/i, '10.9.8.7'),
   'validators ignores the JSON beside the proof': besideTest('validators', '3 are needed', '/v1/validators', falsifyValidators, 'forged'),
   'block ignores the JSON beside the proof': besideTest('block', /decided \d+ item/, '/v1/blocks/', (json) => (json.decision.state_root = 'f0'.repeat(32)), 'f0f0f0f0'),
@@ -322,16 +324,17 @@ export const tests = {
 
   async 'subject refuses the valid score of another subject, and the valid rules of another scope'() {
     const target = await attack('subject', BLOCKED);
-    await target.redirect(`/ip/${ATTACKER}`, `/ip/${BYSTANDER}`);
+    await target.redirect(SUBJECT + ATTACKER, SUBJECT + BYSTANDER);
     await target.expectCode('another score', 'is not blocked');
+    target.proxy.rewrite = ({ json }) => json?.proof?.lists?.splice(0);
     await target.redirect(ACME_RULES, '/v1/subtrees/rules/*');
     await target.expectCode('other rules', 'is not blocked', REASON);
   },
 
-  async 'subject names the scope that the node chose'() {
+  async 'subject refuses the answer for another scope'() {
     const target = await attack('subject', BLOCKED);
-    await target.redirect(`/ip/${ATTACKER}?`, `/ip/${ATTACKER}?tenant=*&`);
-    await target.tab.shows('Joint score', 'The node chose this scope.', 'This score has no finding.');
+    await target.redirect(`${SUBJECT}${ATTACKER}?`, `${SUBJECT}${ATTACKER}?tenant=*&`);
+    await target.expectCode('another scope', 'is not blocked');
   },
 
   async 'old heartbeats say nothing about the present'() {
@@ -350,7 +353,7 @@ export const tests = {
 
   async 'the console follows an epoch change, unless it has a flipped bit'(t) {
     const cluster = await ownCluster(t);
-    const before = await cluster.get('/v1/validators');
+    const before = await cluster.get('/v1/validators?proof=true');
     await cluster.ask('keys', 'create', 'node-5.key', '--role', 'validator', '--open-keys');
     const terms = ['--reason', 'test', '--until-height', '100000', '--genesis', cluster.genesis, '--out', 'change.gov'];
     await cluster.ask('gov', 'propose', 'change-validators', '--add', 'node-5=node-5.key.pub', ...terms);
@@ -362,8 +365,8 @@ export const tests = {
       await target.rewrite('/v1/epoch-changes', (answer) => flip(answer, 'epoch_changes.0', position));
       await target.expectCode(`epoch change at ${position}`, 'online');
     }
-    const old = await cluster.get(`/v1/blocks/${before.as_of.height}`);
-    await target.rewrite('/v1/validators', (answer) => (answer.json.proof = { row: before.proof.row, decision: old.proof }));
+    const old = await cluster.get(`/v1/decisions/${before.as_of.height}`);
+    await target.rewrite('/v1/validators', (answer) => (answer.json.proof = { ...before.proof, decision: old.proof }));
     assert.equal(await target.expectCode('an old decision under a new certificate', 'online'), 'api.argument');
     // After a reload, the node hides the epoch change and answers with the retired keys.
     await target.rewrite('/v1/', (answer) => {

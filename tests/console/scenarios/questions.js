@@ -105,7 +105,7 @@ export const tests = {
     await tab.shows(/^2 events match from/m, 'Fold repeated events');
     assert.equal(await rows(tab).count(), 2);
     proxy.redirect = inPagesOfTwo;
-    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/top/') && (json.complete_since_ms = 1e12);
+    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/top/') && (json.as_of.complete_since = new Date(1e12));
     await tab.visit(`${SEARCH}&fold=no`);
     await tab.shows('At least 3 events match', 'complete only since 2001-09-09 01:46:40 UTC');
     assert.equal(await rows(tab).count(), 2);
@@ -146,9 +146,9 @@ export const tests = {
     const forge = (one) => Object.assign(one, { producer_name: 'forged', event: { ...one.event, title: 'forged' } });
     const [listed, proven] = await verifyWith(({ path, json }) => path.startsWith('/v1/events?') && json.events.forEach(forge), 'verified');
     assert.ok(listed.includes('forged') && !proven.includes('forged') && proven.includes('Probe of port 22'), proven);
-    const [, refused] = await verifyWith(({ path, json }) => path.startsWith('/v1/events/') && flip(json, 'receipt'), 'failed');
+    const [, refused] = await verifyWith(({ path, json }) => path.startsWith('/v1/events/') && flip(json.proof, 'receipt'), 'failed');
     assert.ok(!refused.includes('Probe of port 22') && !refused.includes('is proven'), refused);
-    const [, nameless] = await verifyWith(({ path, json }) => path.startsWith('/v1/state/key/') && flip(json.proof, 'row'), 'failed');
+    const [, nameless] = await verifyWith(({ path, json }) => path.startsWith('/v1/events/') && flip(json.proof.rows, 1), 'failed');
     assert.ok(!nameless.includes('edge-1'), nameless);
   },
 
@@ -166,7 +166,7 @@ export const tests = {
     const { cluster, proxy, tab } = await open('/audit');
     const details = () => rows(tab).filter({ hasText: 'verdict: false positive' }).first().locator('td[data-label=Details]');
     assert.equal(await details().innerText(), 'by operator');
-    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/state/key/') && flip(json.proof, 'row');
+    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/state/key/') && flip(json.proof.rows, 0);
     await tab.visit('/audit');
     assert.equal(await details().locator('[data-proof=failed]').count(), 1);
     assert.equal((await fetch(`${cluster.origin}/v1/status`, { headers: { authorization: 'Bearer wrong' } })).status, 401);

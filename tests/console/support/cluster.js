@@ -67,7 +67,7 @@ class Cluster {
     // The command prints a rejection like any other outcome, but fails.
     const sent = await this.ask('event', 'send', signed, '--receipt', receipt).catch((error) => JSON.parse(error.stdout || error.stderr));
     assert.equal(sent.outcome, outcome, JSON.stringify(sent));
-    const { event_id: id } = await this.ask('event', 'show', signed);
+    const { id } = await this.ask('event', 'show', signed);
     const { height } = await eventually(() => this.get(`/v1/events/${id}`));
     return { id, height, receipt };
   }

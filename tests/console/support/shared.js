@@ -27,7 +27,7 @@ sys.exit(producer.flush(60))`;
 
 export const shared = lazy(async () => {
   const cluster = await devCluster();
-  const firstValidators = await eventually(() => cluster.get('/v1/validators'));
+  const firstValidators = await eventually(() => cluster.get('/v1/validators?proof=true'));
   const attack = { type: TYPE, entity_value: ATTACKER, trace: { correlation_id: CASE }, payload_text: '412 failed logins' };
   const event = await cluster.send(attack, 'edge-1');
   await cluster.send(attack, 'edge-2');

@@ -3,6 +3,7 @@
 import json
 import re
 from base64 import b64decode
+from datetime import datetime
 from hashlib import sha256
 
 from cybermesh.genesis import open_genesis
@@ -43,7 +44,7 @@ def _assert_scores(cluster: Cluster, postgres: Postgres, name: str, height: int)
     """Compares the archived scores with the last record of each subject, and returns their number."""
     expected = {}
     for score in (one["score"] for one in cluster.records(height, "control.reputation.v1").values()):
-        expected[f"\x0a{score['scope']}\0{score['kind']}\0{score['value']}".encode()] = score["score_bp"], score["at_ms"]
+        expected[f"\x0a{score['scope']}\0{score['kind']}\0{score['value']}".encode()] = score["score_bp"], round(datetime.fromisoformat(score["at"]).timestamp() * 1000)
     found = {key: decode(REPUTATION, value) for key, value in archived_rows(postgres, name, height, "scores").items()}
     assert_equal({key: (one.score_bp, one.at_ms) for key, one in found.items()}, expected, f"scores at {height}")
     return len(found)

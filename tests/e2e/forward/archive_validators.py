@@ -89,7 +89,7 @@ def equivocation(setup: Setup) -> str:
             forwarder.reach(last := cluster.load(1), name)
         assert_archived(cluster, postgres, name, last)
         committee, evidence = cluster.epochs().committee(0), decode_canonical(Evidence, proof)
-        receipt = cluster.get(f"/v1/events/{evidence.identity().hex()}", receipt="true")["receipt"]
+        receipt = cluster.get(f"/v1/events/{evidence.identity().hex()}", proof="true")["proof"]["receipt"]
     check(evidence, committee)
     leaf = decode_canonical(Receipt, b64decode(receipt)).leaf
 
@@ -134,7 +134,7 @@ def _replace(setup: Setup, cluster: Cluster, stack: ExitStack, old: str, new: st
 
 
 def _proposer(cluster: Cluster, height: int) -> bytes:
-    header = decode_canonical(Block, b64decode(cluster.get(f"/v1/blocks/{height}")["block"])).header
+    header = decode_canonical(Block, b64decode(cluster.get(f"/v1/blocks/{height}", proof="true")["proof"]["block"]["block"])).header
     return cluster.epochs().committee(header.epoch).validator(header.proposer).ed25519
 
 

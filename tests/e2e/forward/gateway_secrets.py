@@ -78,7 +78,7 @@ def gateway_secrets(setup: Setup) -> str:
         gateway = stack.enter_context(Logged(setup.logs / "secrets-gateway.log", command, env=cluster.env))
         events = gateway.until("three events", lambda: len(found := cluster.cli("event", "list")["events"]) == 3 and found)
         gateway.wait_for_log("gateway_dead_letters", beyond=1)
-        ids = [event["event"] for event in sorted(events, key=lambda event: event["subject"])[:2]]
+        ids = [event["id"] for event in sorted(events, key=lambda event: (event["event"]["entity_kind"], event["event"]["entity_value"]))[:2]]
         opened = [cluster.cli("event", "why", one, "--reader-key", reader, "--persons", store)["payload"] for one in ids]
         assert_equal(opened, sent, "the decrypted payloads")
         assert_equal(cluster.cli("dlq", "retry", "--all", "--config", config)["without_record"][:2], "2:", "skipped dead letters")

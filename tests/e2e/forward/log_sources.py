@@ -176,7 +176,7 @@ def gateway_journal_secrets(setup: Setup) -> str:
             gateway.wait_for_log("gateway_dead_letters")
             _wait_until_finished(gateway, folder / "state")
     [event] = until("the search", lambda: cluster.cli("event", "list", "--type", kind)["events"])
-    opened = cluster.cli("event", "why", event["event"], "--reader-key", key, "--persons", store)
+    opened = cluster.cli("event", "why", event["id"], "--reader-key", key, "--persons", store)
     assert_equal((opened["person"], json.loads(opened["payload"])["MESSAGE"]), (name, f"{name} from 11.7.0.2 {marker}"), "the event")
     [sent] = events.found()
     texts = [json.dumps(sent).encode(), b64decode(sent["payload"]), *map(Path.read_bytes, (gateway.log, folder / "state", folder / "state.dlq"))]

@@ -63,14 +63,14 @@ class Cluster(clusters.Cluster):
 
 def the_detector_runs_as_shown_with_a_key_of_dev(cluster: Cluster) -> None:
     cluster.detector(shown("detector.py"))
-    until("the detector's finding", lambda: cluster.get("/v1/state/ip/198.51.100.7?tenant=acme")["content"])
+    until("the detector's finding", lambda: cluster.get("/v1/state/ip/198.51.100.7?tenant=acme").get("score"))
     # An empty line consumes no sequence number and does not affect the other lines.
     seqs = cluster.home / "producers" / "edge-1.key.seqs"
     before = seqs.read_bytes()
     cluster.detector(shown("detector.py").replace("198.51.100.7", ""))
     assert_equal(seqs.read_bytes(), before)
     cluster.detector(shown("detector.py").replace("echo 198.51.100.7", "(echo 198.51.100.8; echo)"))
-    until("the finding before the empty line", lambda: cluster.get("/v1/state/ip/198.51.100.8?tenant=acme")["content"])
+    until("the finding before the empty line", lambda: cluster.get("/v1/state/ip/198.51.100.8?tenant=acme").get("score"))
 
 
 def late_agent_loads_the_rules_and_follows_updates(cluster: Cluster) -> None:

@@ -266,7 +266,7 @@ def forged_row_is_refused_and_the_next_node_serves(cluster: Cluster) -> None:
     true, false = (json.loads((cluster.home / f"{name}.key.pub").read_text())["periods"][0]["key"] for name in ("soc", "other"))
 
     def replaced_key(proof: dict) -> dict:
-        return proof | {"row": b64encode(b64decode(proof["row"]).replace(bytes.fromhex(true), bytes.fromhex(false))).decode()}
+        return proof | {"rows": [b64encode(b64decode(proof["rows"][0]).replace(bytes.fromhex(true), bytes.fromhex(false))).decode()]}
 
     def forged_certificate(proof: dict) -> dict:
         signed = b64decode(proof["decision"]["certificate"])

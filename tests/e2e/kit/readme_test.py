@@ -87,7 +87,7 @@ def each_run_sends_an_event_with_the_next_number(reader: Reader) -> None:
         reader.run("Send an event")
         assert_equal(int(reader.sent()["seq"]), seq, "the sequence number")
     assert_equal((reader.cluster.home / "producers/edge-1.key.seqs").exists(), True, "the counter is on disk")
-    until("the finding", lambda: reader.cluster.get(f"/v1/state/ip/{ADDRESS}", tenant="acme")["content"])
+    until("the finding", lambda: reader.cluster.get(f"/v1/state/ip/{ADDRESS}", tenant="acme").get("score"))
 
 
 def follower_prints_old_and_new_records(reader: Reader) -> None:

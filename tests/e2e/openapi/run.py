@@ -36,20 +36,18 @@ def generated_client_reads_typed_fields(cluster, event_id):
     def call(operation: str, *arguments, **query):
         return importlib.import_module(f"generated.api.default.{operation}").sync(*arguments, client=client, **query)
 
-    status = call("status")
+    status = call("get_status")
     assert_equal((status.chain, status.certified > 0), (cluster.endpoints["genesis"], True))
-    decided = call("event", event_id)
+    decided = call("get_event", event_id)
     assert_equal((decided.outcome.code, decided.event.confidence_bp), ("event.applied", 9000))
-    assert_equal([finding.event for finding in call("row", "ip", ADDRESS).content.findings], [event_id])
-    rules = [proven.rule for proven in call("rules").rules if proven.rule]
+    assert_equal([finding.event for finding in call("get_subject", ADDRESS).scores[0].findings], [event_id])
+    rules = call("list_rules").rules
     assert_equal([(rule.value, rule.action) for rule in rules if rule.reason == "scanning"], [(ADDRESS, "deny")])
-    kinds = importlib.import_module("generated.models").SubtreeKind
-    assert_equal(len(call("subtree", kinds.SCORES, "acme").rows) > 0, True)
-    found = call("search_events", producer=["edge-1"], type_=[FINDING["type"], "Other.Type.v1"], since="1h")
+    assert_equal(len(call("subtree", "scores", "acme").rows) > 0, True)
+    found = call("list_events", producer=["edge-1"], type_=[FINDING["type"], "Other.Type.v1"], since=decided.time)
     assert_equal([(event.id, event.producer_name) for event in found.events], [(event_id, "edge-1")])
-    groups = importlib.import_module("generated.models").TopEventsGroup
-    assert_equal([group.key for group in call("top_events", groups.SUBJECTS, value=ADDRESS, kind="ip").groups], [f"ip {ADDRESS}"])
-    assert_equal(call("block", "999999").code, "api.not_found")
+    assert_equal([group.key for group in call("count_events", "subjects", subject=ADDRESS, kind="ip").groups], [f"ip {ADDRESS}"])
+    assert_equal(call("get_height", "999999").code, "api.not_found")
 
 
 def schemathesis_finds_nothing(cluster, event_id):

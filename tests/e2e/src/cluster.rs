@@ -238,7 +238,7 @@ impl TestCluster {
     }
 
     /// Returns a node's status, or `None` if the node does not answer.
-    pub async fn status(&self, index: usize) -> Option<pb::StatusReply> {
+    pub async fn status(&self, index: usize) -> Option<pb::Status> {
         let (status, _) = self.local.client(index).await?.status().await.ok()?;
         Some(status)
     }
@@ -292,12 +292,12 @@ impl TestCluster {
 
     /// Waits until all running nodes are ready.
     pub async fn ready(&mut self) -> Result<(), TestError> {
-        let ready = |status: pb::StatusReply| status.state() == pb::NodeState::Ready && status.certified > 0;
+        let ready = |status: pb::Status| status.state() == pb::NodeState::Ready && status.certified > 0;
         self.until("all nodes are ready", async |cluster| cluster.all(ready).await).await
     }
 
     /// Returns whether the status of every running node satisfies `condition`.
-    pub async fn all(&self, condition: impl Fn(pb::StatusReply) -> bool) -> bool {
+    pub async fn all(&self, condition: impl Fn(pb::Status) -> bool) -> bool {
         for index in self.running() {
             if !self.status(index).await.is_some_and(&condition) {
                 return false;

@@ -10,8 +10,8 @@ use std::time::UNIX_EPOCH;
 use cybermesh::produce::Producer;
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::chain::Chain;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::consensus::{
     AttestationStatement, Batch, BatchHeader, BatchRef, Block, DecisionCertificate, EpochChange, Header,
     Item, ItemKind, Proposal, Qc, QuorumSignatures, Signed, Statement, Validator,

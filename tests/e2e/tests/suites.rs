@@ -27,7 +27,7 @@ fn simulator() -> Vec<Trial> {
         sim("twins", "twins --depth 1"),
         // The simulator's own tests find each fault with its plan. This test also counts the finds of generic plans.
         sim("faults", size("faults --seeds 16 --fault VoteBeforePersist", "faults --seeds 16")),
-        suite(&[Sim], "model", format!(r#""$TOOLS/cybermesh-model" {}"#, size("", "--deep"))),
+        suite(&[Sim], "model", format!(r#""$TOOLS/cybermesh-checker" {}"#, size("", "--deep"))),
     ];
     let plans = "calm lossy partition crash-random reconfigure byz-equivocating-proposer generic";
     for (nodes, plans, seeds) in [(31, plans, size(1, 20)), (100, size("calm", plans), size(1, 4))] {
@@ -113,11 +113,7 @@ fn console() -> Vec<Trial> {
         in_browser(&[Console], "questions", "^questions: (?!.*shows its data)"),
         in_browser(&[Console], "live", "^live: (?!the heap)"),
         in_browser(&[Console, Timed, Long], "heap", "^live: the heap"),
-        suite(
-            &[Console],
-            "types",
-            r#""$CYBERMESH_CACHE/console/node_modules/.bin/tsc" -p tests/console/tsconfig.json"#,
-        ),
+        suite(&[Console], "types", "node tests/console/types.js"),
     ]);
     trials
 }

@@ -31,6 +31,8 @@ const BUDGETS: &[(&str, usize)] = &[
     ("proto", 7_166),
     ("proto/api", 622),
     ("proto/keys", 1_546),
+    ("proto/model", 0),
+    ("proto/model/answers", 0),
     ("proto/verify", 2_100),
     ("state", 6_399),
     ("node/console", 3_641),

@@ -65,7 +65,7 @@ def highest_of_cluster(kid: bytes, stream: int) -> int:
         ) from None
     if answer.returncode not in (0, 5):  # Exit code 5 means that the stream is unknown.
         raise OSError(f"cannot read the stream's highest sequence number from any node: {answer.stderr.strip()}")
-    return json.loads(answer.stdout).get("highest_seq", 0)
+    return json.loads(answer.stdout)["numbers"].get("highest_seq", 0)
 
 
 class SignedProducer:

@@ -89,7 +89,7 @@ class Reader:
             for change in changes:
                 self._known.extend(from_base64(EpochChange, change))
         answer = node.get(f"/v1/state/reader/{self.name}", {"tenant": self.tenant, "proof": "true"})["proof"]
-        decision, proof = proven_decision(self._known, self.chain, answer["decision"]), from_base64(StateProof, answer["row"])
+        decision, proof = proven_decision(self._known, self.chain, answer["decision"]), from_base64(StateProof, answer["rows"][0])
         check_state(proof, decision)
         is_wanted = proof.key == READERS_SPACE + f"{self.tenant}\0{self.name}".encode()
         ensure(is_wanted, "state_proof.form", "a row that was not asked for")

@@ -226,8 +226,8 @@ def _subtree(get, decision: Decision, kind: str, scope: str) -> dict:
 
 def _newest(records: RecordVerifier, node, lowest: int, tries: int = TRIES) -> tuple:
     """Returns a node's newest decision, which has at least the height `lowest`, with its proven partition heads."""
-    answer = node.get("/v1/rules", {"tenant": "*"})
-    decision, row = proven_decision(records.known, records.chain, answer["proof"]), from_base64(StateProof, answer["heads"])
+    answer = node.get(f"/v1/state/heads/{POLICY}", {"proof": "true"})["proof"]
+    decision, row = proven_decision(records.known, records.chain, answer["decision"]), from_base64(StateProof, answer["rows"][0])
     if decision.height < lowest:
         ensure(tries > 1, "state_proof.height", f"height {decision.height} is below {lowest}")
         time.sleep(PAUSE_S)

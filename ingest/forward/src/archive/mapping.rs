@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use cybermesh_client::{Contents, ProvenHeight};
-use cybermesh_executor::chain::Topic;
 use cybermesh_executor::outbound;
-use cybermesh_executor::rows::keys;
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::keys;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Decision, Evidence, Item, LogReport, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::SignedRedrive;

@@ -11,11 +11,11 @@ use cybermesh_effects::items::{
 use cybermesh_effects::system_items::{log_report, parameters, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::applied::OutboundBody;
-use cybermesh_executor::rows::keys;
-use cybermesh_executor::subject::Subject;
-use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::agents::{issue_ticket, remove_agent};
 use cybermesh_fixtures::fake::{key_list, validator, validators};
+use cybermesh_model::rows::keys;
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::View as _;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::{Leaf, Reputation};

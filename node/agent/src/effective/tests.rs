@@ -1,7 +1,7 @@
 //! Compares the effective set with the product's one function. The outputs' tests share the builders.
 
-use cybermesh_executor::rows::Origin;
-use cybermesh_executor::winner::matches;
+use cybermesh_model::rows::Origin;
+use cybermesh_model::winner::matches;
 use cybermesh_proto::Height;
 use cybermesh_proto::scope::Scope;
 use proptest::prelude::*;

@@ -1,9 +1,9 @@
 //! The follower against an honest node and against each lie.
 
-use cybermesh_executor::rows::{Origin, RuleAction};
-use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::prove_entry;
 use cybermesh_fixtures::scenario::Scenario;
+use cybermesh_model::rows::{Origin, RuleAction};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Kid;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::scope::Scope;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-use cybermesh_executor::subject::{Net, Subject};
+use cybermesh_model::subject::{Net, Subject};
 use cybermesh_service::Failure;
 use serde::{Deserialize, Serialize};
 

@@ -15,7 +15,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
-use cybermesh_executor::subject::Net;
+use cybermesh_model::subject::Net;
 use cybermesh_service::credentials::{Secret, read_text};
 use cybermesh_service::limiter::LoggedIn;
 use cybermesh_service::time::now_ms;

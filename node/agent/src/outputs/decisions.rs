@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cybermesh_executor::subject::Net;
+use cybermesh_model::subject::Net;
 use cybermesh_proto::hash::sha256;
 use serde::Serialize;
 

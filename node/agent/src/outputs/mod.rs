@@ -22,8 +22,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_executor::rows::RuleRow;
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::rows::RuleRow;
+use cybermesh_model::subject::Subject;
 use cybermesh_service::{Failure, process};
 use futures::future::join_all;
 use prometheus::{IntCounter, IntGauge, Registry};

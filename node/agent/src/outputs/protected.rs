@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cybermesh_executor::subject::{Net, Subject};
+use cybermesh_model::subject::{Net, Subject};
 use cybermesh_service::{Failure, files, process};
 use futures::future::join_all;
 use tokio::sync::watch;

@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use cybermesh_executor::subject::{Kind, Net, Subject};
+use cybermesh_model::subject::{Kind, Net, Subject};
 use serde_json::json;
 
 use crate::effective::{Effective, MAPPED};

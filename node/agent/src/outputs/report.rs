@@ -1,6 +1,6 @@
 //! Collects what the outputs enforce, for the acknowledgement.
 
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::message::{EnforcementFailure, REASON_BYTES_MAX};
 use cybermesh_proto::wire::Text;
 

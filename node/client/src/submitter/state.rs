@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_executor::in_force::InForce;
-use cybermesh_executor::rows::{
-    KeyRow, Policies, ProducerId, Row, RowName, Space, Stream, Terms, decode, keys,
-};
 use cybermesh_keys::{KeySet, SignError};
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::rows::{KeyRow, Policies, ProducerId, Row, RowName, Space, Stream, Terms, decode, keys};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event::BareEvent;

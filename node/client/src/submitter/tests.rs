@@ -1,6 +1,6 @@
 //! Tests how the submitter decides on the fate of an event.
 
-use cybermesh_executor::rows::{Stream, Terms};
+use cybermesh_model::rows::{Stream, Terms};
 use cybermesh_proto::event::{Bundle, Demand};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::wire::{List, Text};

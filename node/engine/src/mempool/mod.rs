@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_consensus::retention::HEIGHTS_MIN;
-use cybermesh_executor::rows::keys;
-use cybermesh_executor::view::View as _;
 use cybermesh_keys::sign_statement;
 use cybermesh_mempool::{
     Admission, BatchDraft, BatchMachine, BlockSummary, DroppedItem, Effect, Input, ItemOutcome, PoolSettings,
     Rechecked, Source, Start,
 };
+use cybermesh_model::rows::keys;
+use cybermesh_model::view::View as _;
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Evidence, Item, ItemKind, Signed, SyncRequest};
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::peer::Kind;

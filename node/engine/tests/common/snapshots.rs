@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 
-use cybermesh_executor::chain::Chain;
 use cybermesh_keys::Fast;
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest, SnapshotResponse};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};

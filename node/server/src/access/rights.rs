@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use cybermesh_engine::{EngineHandle, NodeState, Submitter};
-use cybermesh_executor::rows::{RightsRevision, Row, Space, decode, keys, read};
 use cybermesh_executor::tree::TreeView;
+use cybermesh_model::rows::{RightsRevision, Row, Space, decode, keys, read};
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Digest, Height, Refusal};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::rows::{PrincipalRow, RoleRow, effective_permissions};
+use cybermesh_model::rows::{PrincipalRow, RoleRow, effective_permissions};
 use cybermesh_proto::access::{Grant, Label, Permission, Permissions};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::NAME_BYTES_MAX;

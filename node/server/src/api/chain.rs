@@ -19,7 +19,8 @@ use crate::chain::{CertifiedView, ReadError, decode_stored, path_bytes};
 use crate::program::PROGRAM;
 
 /// A reply contains at most 100 items of a block.
-const ITEMS_MAX: usize = 100;
+const ITEMS_MAX: u32 = 100;
+const ITEMS_DEFAULT: u32 = 20;
 /// A page contains at most 256 audit leaves, or 256 KiB.
 const LEAVES_MAX: usize = 256;
 /// A reply contains about 2 MiB of items or epoch changes at most, which fits the largest of either.
@@ -46,32 +47,31 @@ impl CertifiedView {
         })
     }
 
-    pub(super) fn status(&self) -> Result<pb::StatusReply, ReadError> {
-        let height = self.certified.height;
-        let newest = if height == Height::ZERO { None } else { Some(self.proven(height)?) };
-        Ok(pb::StatusReply { newest, ..self.local_status() })
+    pub(super) fn status(&self) -> Result<pb::Status, ReadError> {
+        let proof = pb::Proof { decision: Some(self.proven(self.certified.height)?), ..Default::default() };
+        Ok(pb::Status { proof: Some(proof), ..self.local_status() })
     }
 
     /// Returns the node's status from memory, without the proven decision.
-    pub(super) fn local_status(&self) -> pb::StatusReply {
+    pub(super) fn local_status(&self) -> pb::Status {
         let status = self.engine.status.borrow().clone();
         let (state, reason) = match status.state {
             NodeState::Ready => (pb::NodeState::Ready, String::new()),
             NodeState::Waiting(why) => (pb::NodeState::Waiting, why),
             NodeState::Halted(why) => (pb::NodeState::Halted, why),
         };
-        pb::StatusReply {
+        pb::Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            chain: self.engine.genesis.chain().0.as_bytes().to_vec(),
+            chain: self.engine.genesis.chain().to_string(),
             state: state.into(),
             reason,
             epoch: status.epoch.get(),
             view: status.view.get(),
             applied: status.applied.get(),
             certified: self.certified.height.get(),
-            newest: None,
+
             waiting: status.waiting,
-            linked: status.linked.iter().map(|key| key.to_vec()).collect(),
+            linked: status.linked.iter().map(hex::encode).collect(),
             oldest_state: self.engine.state.oldest_version().get(),
             oldest_items: self.engine.state.oldest_journal().get(),
             highest_qc: status.highest_qc.map(qc_summary),
@@ -81,6 +81,8 @@ impl CertifiedView {
             protocol_min: PROGRAM.supported.min,
             protocol_max: PROGRAM.supported.max,
             abstains: status.abstains.map_or(0, Height::get),
+            unproven: vec![pb::Status::UNPROVEN.into()],
+            ..Default::default()
         }
     }
 
@@ -103,13 +105,14 @@ impl CertifiedView {
 }
 
 impl ClientView {
-    pub(super) fn block(&self, request: &pb::BlockRequest) -> Result<pb::BlockReply, ReadError> {
+    pub(super) fn block(&self, request: &pb::GetHeightRequest) -> Result<pb::ProvenBlock, ReadError> {
         let height = self.height(request.height)?;
         let (decision, _) = self.decision_with_proof(height)?;
         let block = self.engine.payload.block(&decision.block)?.unwrap_or_default();
-        let wanted = (request.items as usize).min(ITEMS_MAX);
-        let items = if wanted == 0 { Vec::new() } else { self.items(height, request.from_item, wanted)? };
-        Ok(pb::BlockReply { decision: Some(self.proven(height)?), block, items })
+        let wanted = request.page_size.unwrap_or(ITEMS_DEFAULT).min(ITEMS_MAX) as usize;
+        let first = request.first_item()?;
+        let items = if wanted == 0 { Vec::new() } else { self.items(height, first, wanted)? };
+        Ok(pb::ProvenBlock { decision: Some(self.proven(height)?), block, items })
     }
 
     /// Returns the items from index `from` that the client may see.
@@ -213,5 +216,5 @@ pub(super) async fn stream_decisions(
 }
 
 fn qc_summary((view, height, block): cybermesh_engine::QcSummary) -> pb::QcSummary {
-    pb::QcSummary { view: view.get(), height: height.get(), block: block.0.as_bytes().to_vec() }
+    pb::QcSummary { view: view.get(), height: height.get(), block: block.to_string() }
 }

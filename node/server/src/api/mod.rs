@@ -36,6 +36,7 @@ mod log;
 mod metered;
 mod metrics;
 mod needs;
+mod query;
 mod queues;
 mod reads;
 mod rows;

@@ -2,7 +2,7 @@
 //!
 //! An entry decides whether a client may call at all. [`super::visibility`] then decides about each row, item and record.
 
-use cybermesh_executor::chain::Topic;
+use cybermesh_model::chain::Topic;
 use cybermesh_proto::access::{Label, Permission};
 
 use crate::access::Needs;
@@ -12,7 +12,7 @@ const ANY: Needs = &[];
 const CHAIN: Needs = &[(Permission::Chain, Label::Common)];
 const EVENTS: Needs = &[(Permission::Events, Label::Common)];
 const RULES: Needs = &[(Permission::Rules, Label::Common)];
-/// The history of rules names the owners of keys, which belong to the chain.
+/// A subject and the history of rules name the owners of keys, which belong to the chain.
 const HISTORY: Needs = &[(Permission::Rules, Label::Common), (Permission::Chain, Label::Common)];
 /// Proposals need `events` beside `rules`, and so does a list of producers with their quotas.
 const ANALYSIS: Needs = &[(Permission::Events, Label::Common), (Permission::Rules, Label::Common)];
@@ -32,15 +32,14 @@ pub(super) const SNAPSHOT: Needs = &[
 
 /// The path of every method of the `Node` service begins with this text.
 const NODE_SERVICE: &str = "/cybermesh.api.v1.Node/";
+const QUERY_SERVICE: &str = "/cybermesh.api.v1.Query/";
 /// All methods of the `Bridge` service have the same needs, and one name in the audit log.
 pub(super) const BRIDGE_SERVICE: &str = "/cybermesh.api.v1.Bridge/";
 
 const METHODS: &[(&str, Needs)] = &[
-    ("Status", CHAIN),
     ("Peers", NODE),
     ("Genesis", CHAIN),
     ("EpochChanges", CHAIN),
-    ("Block", CHAIN),
     ("Decisions", CHAIN),
     ("Heights", SNAPSHOT),
     ("AuditLeaves", AUDIT),
@@ -52,12 +51,28 @@ const METHODS: &[(&str, Needs)] = &[
     ("Snapshot", SNAPSHOT),
     ("AgentState", RULES),
     ("AgentEvents", RULES),
-    ("Search", EVENTS),
-    ("Top", EVENTS),
-    ("RuleHistory", HISTORY),
     ("Item", CHAIN),
     ("Submit", SUBMIT),
     ("Load", SUBMIT),
+];
+
+const QUERIES: &[(&str, Needs)] = &[
+    ("GetSubject", HISTORY),
+    ("ListRules", RULES),
+    ("ListPendingRules", ANALYSIS),
+    ("ListRuleChanges", HISTORY),
+    ("WatchRules", RULES),
+    ("ListPolicies", CHAIN),
+    ("GetEvent", CHAIN),
+    ("ListEvents", EVENTS),
+    ("CountEvents", EVENTS),
+    ("WatchEvents", EVENTS),
+    ("ListDetectors", ANALYSIS),
+    ("ListAgents", RULES),
+    ("ListValidators", CHAIN),
+    ("GetHeight", CHAIN),
+    ("GetRow", CHAIN),
+    ("GetStatus", CHAIN),
 ];
 
 /// The only calls of an agent, which has no grant. The handlers limit them to the agent's own rows and items.
@@ -95,7 +110,9 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /keys/jwks-pqc", CHAIN),
     ("GET /v1/state/{kind}", CHAIN),
     ("GET /v1/state/{kind}/{*value}", CHAIN),
+    ("GET /v1/subjects/{*value}", HISTORY),
     ("GET /v1/rules", RULES),
+    ("GET /v1/rules/pending", ANALYSIS),
     ("GET /v1/rules/history", HISTORY),
     ("GET /v1/top/blocks", RULES),
     ("GET /v1/subtrees/{kind}/{scope}", RULES),
@@ -106,8 +123,9 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /v1/events", EVENTS),
     ("GET /events/{correlation}", EVENTS),
     ("GET /v1/top/{group}", EVENTS),
-    ("GET /v1/producers", ANALYSIS),
-    ("GET /v1/policies", ANALYSIS),
+    ("GET /v1/detectors", ANALYSIS),
+    ("GET /v1/policies", CHAIN),
+    ("GET /v1/agents", RULES),
     ("GET /v1/events/stream", EVENTS),
     ("GET /events/stream", EVENTS),
     ("GET /events/stream/user", EVENTS),
@@ -123,7 +141,9 @@ pub(super) fn of_method(path: &str) -> Option<(&'static str, Needs)> {
     match path.strip_prefix(NODE_SERVICE) {
         Some(name) => find(METHODS, name),
         None if path.starts_with(BRIDGE_SERVICE) => Some(("Bridge", BRIDGE)),
-        None => find(OTHER_METHODS, path),
+        None => {
+            path.strip_prefix(QUERY_SERVICE).map_or(find(OTHER_METHODS, path), |name| find(QUERIES, name))
+        }
     }
 }
 

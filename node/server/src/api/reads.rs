@@ -241,7 +241,7 @@ impl ReadPool {
     }
 
     /// Returns the status without reading the stores, so the call also works on a halted node.
-    pub(super) fn local_status(&self) -> cybermesh_api::pb::StatusReply {
+    pub(super) fn local_status(&self) -> cybermesh_api::pb::Status {
         self.view().local_status()
     }
 

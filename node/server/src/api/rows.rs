@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use cybermesh_api::pb;
-use cybermesh_executor::rows::keys::Bounds;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_executor::view::View as _;
+use cybermesh_model::rows::keys::Bounds;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::view::View as _;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::reader::is_pseudonym;
@@ -31,10 +31,8 @@ const PAGE_BYTES: usize = 2 * 1024 * 1024;
 
 impl ClientView {
     pub(super) fn row(&self, request: &pb::RowRequest) -> Result<pb::RowReply, ReadError> {
-        self.row_in(&self.version(request.height)?, &request.key)
-    }
-
-    pub(super) fn row_in(&self, version: &Version, key: &[u8]) -> Result<pb::RowReply, ReadError> {
+        let version = &self.version(request.height)?;
+        let key = &request.key;
         check_key(key, "key")?;
         if scope_of(key).is_none() {
             return Err(
@@ -137,7 +135,7 @@ pub(super) fn paths_of(space: Space, tenant: &str) -> Bounds {
 /// Refuses a scope that is invalid, of an unknown tenant, or outside the client's grants.
 pub(super) fn check_scope(view: &ClientView, version: &Version, scope: &str) -> Result<(), Refusal> {
     if !is_scope(scope) {
-        return Err(Refusal::new(Code::ApiArgument, "invalid tenant or scope"));
+        return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name"));
     }
     let tenant = tenant_of(scope);
     if tenant == ALL_TENANTS {
@@ -159,7 +157,7 @@ pub(super) fn tenants(
     let mut tenants = match named {
         None => view.scopes(Permission::Rules, version.tree()),
         Some(path) if path.contains('/') => {
-            return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name; use `scope` for a path"));
+            return Err(Refusal::new(Code::ApiArgument, "tenant: expected a tenant, and not a path"));
         }
         Some(tenant) => {
             check_scope(view, version, tenant)?;
@@ -170,7 +168,7 @@ pub(super) fn tenants(
     Ok(tenants)
 }
 
-fn prove(version: &Version, key: &[u8]) -> Result<Vec<u8>, ReadError> {
+pub(super) fn prove(version: &Version, key: &[u8]) -> Result<Vec<u8>, ReadError> {
     Ok(encode_canonical(&version.proof(key)?.ok_or_else(|| unknown_tenant(key))?))
 }
 

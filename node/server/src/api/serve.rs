@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::any;
 use cybermesh_api::pb::node_server::{NodeServer, SERVICE_NAME};
+use cybermesh_api::pb::query_server::QueryServer;
 use cybermesh_api::{ANSWER_BYTES_MAX, pb, status};
 use cybermesh_engine::{EngineHandle, NodeState, Status};
 use cybermesh_proto::{Code, Refusal};
@@ -25,9 +26,10 @@ use super::items::WAIT_MS_MAX;
 use super::listener::Listener;
 use super::metered::{Protocol, REQUEST_BYTES_MAX, meter};
 use super::needs::BRIDGE_SERVICE;
+use super::query::{AnsweringNode, Queries};
 use super::reads::ReadPool;
 use super::service::Service;
-use super::{PeerList, agents, snapshot};
+use super::{agents, snapshot};
 use crate::access::TableCache;
 
 /// A connection has at most 128 concurrent calls. The client queues further calls.
@@ -38,6 +40,8 @@ const STREAM_WINDOW: u32 = 512 * 1024;
 const CONNECTION_WINDOW: u32 = 2 * STREAM_WINDOW;
 /// A health or reflection request contains only a name, so 4 KiB is enough.
 const TOOL_REQUEST_BYTES_MAX: usize = 4 * 1024;
+/// The largest filter has 128 values, so 64 KiB is enough for a query.
+const QUERY_BYTES_MAX: usize = 64 * 1024;
 /// The headers of a request are limited to 16 KiB.
 const HEADERS_MAX: u32 = 16 * 1024;
 /// A client may reset 64 streams that the server has not accepted yet. More resets count as a flood.
@@ -69,7 +73,7 @@ pub enum ServeError {
 /// `bridge` is the service `Bridge` of a node whose bridge runs apart.
 pub async fn serve(
     engine: EngineHandle,
-    peers: PeerList,
+    node: AnsweringNode,
     listener: Listener,
     bridge: Option<Routes>,
     stop: impl Future<Output = ()> + Send + 'static,
@@ -83,6 +87,9 @@ pub async fn serve(
     let feed = listener.agent_feed(&engine);
     let reads = Arc::new(ReadPool::new(engine, listener.searches(), fatal_error));
     let snapshots = snapshot::Streams::default();
+    let peers = Arc::clone(&node.peers);
+    let queries = Queries::new(node, Arc::clone(&reads), Protocol::Grpc, shutdown.clone());
+    let queries = QueryServer::new(queries).max_decoding_message_size(QUERY_BYTES_MAX);
     let service = Service { reads, feed, peers, snapshots, shutdown: shutdown.clone() };
     let service = NodeServer::new(service)
         .max_decoding_message_size(REQUEST_BYTES_MAX)
@@ -92,6 +99,7 @@ pub async fn serve(
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(pb::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
     let stopped = async move {
         stop.await;
@@ -100,6 +108,7 @@ pub async fn serve(
     let routes = bridge
         .unwrap_or_else(without_bridge)
         .add_service(service)
+        .add_service(queries)
         .add_service(health.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX))
         .add_service(reflection.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX));
     let routes = routes.into_axum_router().layer(map_response(agents::send_framed));
@@ -154,7 +163,7 @@ async fn report_health(reporter: HealthReporter, mut status: watch::Receiver<Sta
         let ready = status.borrow_and_update().state == NodeState::Ready;
         if reported.replace(ready) != Some(ready) {
             let serving = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
-            for service in ["", SERVICE_NAME] {
+            for service in ["", SERVICE_NAME, pb::query_server::SERVICE_NAME] {
                 reporter.set_service_status(service, serving).await;
             }
         }

@@ -31,7 +31,9 @@ pub(super) struct Service {
 }
 
 /// Returns the rights or the memory account that the layer has given to a request.
-fn extension<E: Clone + Send + Sync + 'static>(request: &Request<impl Sized>) -> Result<E, Status> {
+pub(super) fn extension<E: Clone + Send + Sync + 'static>(
+    request: &Request<impl Sized>,
+) -> Result<E, Status> {
     request.extensions().get().cloned().ok_or_else(|| Status::internal("the request was not authorized"))
 }
 
@@ -88,7 +90,7 @@ impl Service {
     }
 }
 
-type RpcResult<T> = Result<Response<T>, Status>;
+pub(super) type RpcResult<T> = Result<Response<T>, Status>;
 type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
 
 #[tonic::async_trait]
@@ -99,17 +101,6 @@ impl pb::node_server::Node for Service {
     type HeightsStream = ReplyStream<pb::HeightsReply>;
     type LoadStream = ReplyStream<pb::LoadReply>;
     type SnapshotStream = ReplyStream<pb::SnapshotReply>;
-
-    async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusReply> {
-        let halted = self.reads.engine.status.borrow().refusal().is_some();
-        // A halted or removed node reports its status without reading the stores. So does a node that has no proof yet.
-        let status = if halted || self.reads.engine.certified.borrow().height.get() == 0 {
-            self.reads.local_status()
-        } else {
-            self.reads.run(&extension(&request)?, Cost::Rows, |view| view.status()).await?
-        };
-        Ok(Response::new(status))
-    }
 
     async fn peers(&self, _: Request<pb::PeersRequest>) -> RpcResult<pb::PeersReply> {
         let peers = (self.peers)().into_iter().map(peer_reply).collect();
@@ -126,11 +117,6 @@ impl pb::node_server::Node for Service {
     ) -> RpcResult<pb::EpochChangesReply> {
         let request = open(request, |wanted| format!("from epoch {}", wanted.from_epoch))?;
         self.read(Cost::Rows, request, |view, request| view.epoch_changes(request)).await
-    }
-
-    async fn block(&self, request: Request<pb::BlockRequest>) -> RpcResult<pb::BlockReply> {
-        let cost = if request.get_ref().items == 0 { Cost::Rows } else { Cost::Block };
-        self.read(cost, open(request, |wanted| format!("height {}", wanted.height))?, ClientView::block).await
     }
 
     async fn decisions(&self, request: Request<pb::DecisionsRequest>) -> RpcResult<Self::DecisionsStream> {
@@ -221,24 +207,6 @@ impl pb::node_server::Node for Service {
 
     async fn agent_events(&self, request: Request<pb::AgentRequest>) -> RpcResult<Self::AgentEventsStream> {
         self.rounds(request, Mode::Follow).await
-    }
-
-    async fn search(&self, request: Request<pb::SearchRequest>) -> RpcResult<pb::SearchReply> {
-        let page = search::find(&self.reads, &extension(&request)?, request.into_inner()).await?;
-        Ok(Response::new(page.into()))
-    }
-
-    async fn top(&self, request: Request<pb::TopRequest>) -> RpcResult<pb::TopReply> {
-        let top = search::top(&self.reads, &extension(&request)?, request.into_inner()).await?;
-        Ok(Response::new(top.into()))
-    }
-
-    async fn rule_history(
-        &self,
-        request: Request<pb::RuleHistoryRequest>,
-    ) -> RpcResult<pb::RuleHistoryReply> {
-        let page = search::rules::history(&self.reads, &extension(&request)?, request.into_inner()).await?;
-        Ok(Response::new(page.into()))
     }
 
     async fn item(&self, request: Request<pb::ItemRequest>) -> RpcResult<pb::ItemReply> {

@@ -2,8 +2,8 @@
 //!
 //! No `match` in this file has a wildcard arm, so a new kind of data does not compile until it has an audience.
 
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::Space;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::Space;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{BareEvent, SignedEvent};

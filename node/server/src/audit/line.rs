@@ -1,6 +1,6 @@
 //! The format of a line of the audit log.
 
-use cybermesh_api::json::AuditFields;
+use cybermesh_answers::AuditFields;
 use cybermesh_proto::Digest;
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::merkle::Frontier;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use cybermesh_engine::{EngineHandle, NodeState};
 use cybermesh_executor::log_report::LOG_REPORT_INTERVAL_MIN_MS;
-use cybermesh_executor::rows::{EpochRow, Reported, Space, keys, read};
 use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_model::rows::{EpochRow, Reported, Space, keys, read};
 use cybermesh_proto::consensus::{Decision, LogReportStatement, LogState};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::protocol::Supported;

@@ -2,9 +2,9 @@
 
 use cybermesh_api::pb::{self, Finality};
 use cybermesh_executor::is_used_by;
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{KeyRow, ProducerId, Space, keys, read};
 use cybermesh_executor::window::is_used;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{KeyRow, ProducerId, Space, keys, read};
 use cybermesh_proto::{Code, Digest, Height, ItemId, Kid, Refusal};
 use cybermesh_state::{StateError, is_final};
 

@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 
 use cybermesh_api::pb;
-use cybermesh_executor::chain::SOURCES;
+use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::limits::PARTITIONS_MAX;
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_service::SetupError;

@@ -98,8 +98,8 @@ impl From<Refusal> for ReadError {
     }
 }
 
-impl From<cybermesh_executor::view::ViewError> for ReadError {
-    fn from(error: cybermesh_executor::view::ViewError) -> Self {
+impl From<cybermesh_model::view::ViewError> for ReadError {
+    fn from(error: cybermesh_model::view::ViewError) -> Self {
         Self::State(error.into())
     }
 }

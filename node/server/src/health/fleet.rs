@@ -1,6 +1,6 @@
 //! Counts the agents of all tenants by their reachability, for the metrics and the alert `AgentsSilent`.
 
-use cybermesh_executor::rows::AgentRow;
+use cybermesh_model::rows::AgentRow;
 use cybermesh_proto::audit::Reachability;
 use cybermesh_state::StateReader;
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};

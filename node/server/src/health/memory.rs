@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs::read_to_string;
 
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Row, SCOPES_MAX, Space, TicketRow, decode, keys, read};
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{Row, SCOPES_MAX, Space, TicketRow, decode, keys, read};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Genesis;
 use cybermesh_state::StateReader;

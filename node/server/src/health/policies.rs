@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-use cybermesh_executor::policy::PolicyId;
-use cybermesh_executor::rows::{Activity, Mode, Policies, Revision, Usage};
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::policy::PolicyId;
+use cybermesh_model::rows::{Activity, Mode, Policies, Revision, Usage};
+use cybermesh_model::view::ViewError;
 use cybermesh_state::store::Version;
 use prometheus::core::Collector;
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry};

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow, Space, decode};
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::rows::{Origin, RuleAction, RuleRow, Space, decode};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use cybermesh_executor::chain::Chain;
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::Code;
 use cybermesh_service::SetupError;
 

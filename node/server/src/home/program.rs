@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_engine::{Rebuild, Replayed, certified_on_disk, replay};
-use cybermesh_executor::chain::Chain;
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::{Code, Height};
 use cybermesh_service::SetupError;
 use cybermesh_state::{FoundRecord, RecordFile, StateError};

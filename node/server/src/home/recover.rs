@@ -9,9 +9,9 @@ use std::path::Path;
 
 use cybermesh_executor::genesis::{carry_over, first_rows};
 use cybermesh_executor::registry::parts_of_validator;
-use cybermesh_executor::rows::{Administrators, Space, decode};
-use cybermesh_executor::view::{Row, ViewError};
 use cybermesh_keys::Fast;
+use cybermesh_model::rows::{Administrators, Space, decode};
+use cybermesh_model::view::{Row, ViewError};
 use cybermesh_proto::consensus::{Decision, ValidatorSet};
 use cybermesh_proto::genesis::{AdministratorSet, Genesis, Limits, TrustedGenesis};
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;

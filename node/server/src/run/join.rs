@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cybermesh_engine::{DiskProbe, EngineHandle, Rebuild};
-use cybermesh_executor::chain::Chain;
 use cybermesh_join::{Config, Effect, Input, Join, TICK};
 use cybermesh_keys::Fast;
+use cybermesh_model::chain::Chain;
 use cybermesh_net::NetworkHandle;
 use cybermesh_proto::consensus::EpochChange;
 use cybermesh_proto::genesis::TrustedGenesis;

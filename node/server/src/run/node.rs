@@ -291,15 +291,15 @@ impl RunningNode {
         let counting = sampler::count_rows(&engine.state, registry, self.stop.subscribe());
         self.tasks.spawn(counting.map_err(|error| unregistered(&error))?);
         let handle = engine.clone();
-        let served = api::serve(engine.clone(), self.peers(), grpc, bridge, self.stopped());
+        let NodeName { name, key } = node_name(home);
+        let local = AnsweringNode { name, key, peers: self.peers(), monitor: monitor.clone() };
+        let served = api::serve(engine.clone(), local.clone(), grpc, bridge, self.stopped());
         let served = served.map_err(move |error| match error {
             ServeError::Store(error) => failed_read(&handle, &error),
             other => other.to_string(),
         });
         self.tasks.spawn_on(served, &self.api.handle);
         let handle = engine.clone();
-        let NodeName { name, key } = node_name(home);
-        let local = AnsweringNode { name, key, peers: self.peers(), monitor: monitor.clone() };
         let served = api::http::serve(engine.clone(), local, http, self.stopped());
         self.tasks.spawn_on(served.map_err(move |error| failed_read(&handle, &error)), &self.api.handle);
         self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));

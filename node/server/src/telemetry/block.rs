@@ -5,9 +5,9 @@ use std::ops::RangeInclusive;
 
 use cybermesh_engine::{TimedBlock, TimedEvent};
 use cybermesh_executor::applied::{OutboundBody, OutboundRow};
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::{Origin, RuleRow};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::{Origin, RuleRow};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::AgentEvent;
 use cybermesh_proto::message::pb::control::v1::{Leaf, PolicyRule};

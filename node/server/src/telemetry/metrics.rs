@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cybermesh_client::producers::VERDICTS;
-use cybermesh_executor::rows::{Origin, RuleAction};
+use cybermesh_model::rows::{Origin, RuleAction};
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::event_type::VERDICTS;
 use cybermesh_proto::scope::{prefixes, tenant_of};
 use cybermesh_proto::{Code, Height};
 use prometheus::core::Collector;

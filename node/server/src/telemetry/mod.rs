@@ -17,8 +17,8 @@ mod metrics;
 mod traces;
 
 use cybermesh_engine::Engine;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_service::time::now_us;
 use prometheus::Registry;
 use tokio::runtime::Handle;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use cybermesh_engine::TimedEvent;
 use cybermesh_executor::applied::OutboundBody;
-use cybermesh_executor::chain::Topic;
+use cybermesh_model::chain::Topic;
 use cybermesh_proto::scope::{Scope, binds};
 use cybermesh_proto::{Code, Height};
 use cybermesh_service::traces::{self, Sampler, Stage, Trace};

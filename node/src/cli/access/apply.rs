@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cybermesh_client::Cluster;
-use cybermesh_executor::rows::{PrincipalRow, RoleRow, effective_permissions};
+use cybermesh_model::rows::{PrincipalRow, RoleRow, effective_permissions};
 use cybermesh_proto::access::{GRANTS_MAX, Grant, Permission, Permissions, RIGHTS_CHANGES_MAX};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{SetRights, SetRole};

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_client::{ClientError, Cluster, Endpoint};
-use cybermesh_executor::rows::{PrincipalRow, Space, keys};
+use cybermesh_model::rows::{PrincipalRow, Space, keys};
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{API_KEYS_MAX, is_short_name, uses_api_keys};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

@@ -1,7 +1,7 @@
 //! `cybermesh authz`: roles and grants.
 
 use clap::{Args, Subcommand};
-use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, effective_permissions};
+use cybermesh_model::rows::{PrincipalRow, RoleRow, Space, effective_permissions};
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;

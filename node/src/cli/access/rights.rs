@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use cybermesh_client::{Client, Cluster};
-use cybermesh_executor::rows::{PrincipalRow, RoleRow, Row, Space, keys};
+use cybermesh_model::rows::{PrincipalRow, RoleRow, Row, Space, keys};
 use cybermesh_proto::access::{ADMINISTRATOR, is_principal, uses_api_keys};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

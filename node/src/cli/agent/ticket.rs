@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use cybermesh_agent::{SecretKey, Ticket, TicketInfo, TicketNode};
 use cybermesh_client::{Endpoint, is_loopback};
+use cybermesh_model::rows::Space;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::TICKET_AGENTS_MAX;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -92,7 +93,9 @@ pub(super) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
     let nodes = nodes(&listed, node_address)?;
     let authority = authority.as_deref().map(read_authority).transpose()?;
     let mut client = cluster.client().await?;
-    let (decision, _) = client.tenants_with(Some(scope)).await?;
+    let decision = client
+        .read(|state| state.tenants(Space::Tickets, Some(scope)).map(|_| state.decision.clone()))
+        .await?;
     client.follow_past(&decision).await?;
     let ticket = new_ticket(TicketInfo {
         scope: scope.clone(),

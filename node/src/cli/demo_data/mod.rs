@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use cybermesh_client::{Cluster, Draft};
-use cybermesh_executor::rows::Mode;
 use cybermesh_keys::{KeyRole, Signer as _};
+use cybermesh_model::rows::Mode;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::STANDING_MAX;
 use cybermesh_proto::keys::Algorithm;

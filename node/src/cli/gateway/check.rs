@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use cybermesh_executor::chain::Chain;
-use cybermesh_executor::policy::{Action, Policy};
-use cybermesh_executor::rows::Groups;
+use cybermesh_answers::format_bp;
 use cybermesh_gateway::{CONFIG_REMEDY, Mapping, Settings, Survey, Transport};
+use cybermesh_model::chain::Chain;
+use cybermesh_model::policy::{Action, Policy};
+use cybermesh_model::rows::Groups;
 use cybermesh_policy::rehearsal::{Rehearsal, producer_key};
 use cybermesh_policy::whatif::WhatIfError;
 use cybermesh_proto::access::ALL_TENANTS;
@@ -24,7 +25,6 @@ use crate::cli::first_changes::{ALL_PRESETS, named_policies};
 use crate::cli::nodes::NodeArgs;
 use crate::cli::output::{Answer, plural, severity_name};
 use crate::cli::policy::enabled_policies;
-use crate::cli::rows::format_bp;
 
 /// A terminal gets one line of progress in 2 s.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(2);

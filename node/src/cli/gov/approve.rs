@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cybermesh_client::{Client, Cluster};
-use cybermesh_executor::rows::{Administrators, Space, keys};
 use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_model::rows::{Administrators, Space, keys};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

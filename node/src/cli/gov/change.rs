@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
-use cybermesh_executor::parameters::Parameters;
 use cybermesh_keys::{KeyRole, read_public_file};
+use cybermesh_model::parameters::Parameters;
 use cybermesh_proto::Digest;
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::genesis::STANDING_MAX;

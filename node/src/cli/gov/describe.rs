@@ -1,7 +1,7 @@
 //! Describes a proposal for an administrator to review.
 
-use cybermesh_executor::policy::Policy;
-use cybermesh_executor::rows::Mode;
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::Mode;
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::Validator;

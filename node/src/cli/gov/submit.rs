@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use cybermesh_client::Client;
-use cybermesh_executor::rows::{Administrators, Space, decode, keys};
+use cybermesh_model::rows::{Administrators, Space, decode, keys};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::limits::GOVERNANCE_BYTES_MAX;
 use cybermesh_proto::message::SignedGovernance;
@@ -65,7 +65,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         let (decision, rows) = client.all_rows(keys::below(Space::Administrators, None), 0).await?;
         let newest = rows.last().and_then(|row| row.value.as_ref());
         let newest = newest.map(|value| decode::<Administrators>(&[], value.as_slice())).transpose();
-        let later = |error: cybermesh_executor::view::ViewError| {
+        let later = |error: cybermesh_model::view::ViewError| {
             Failure::refused(
                 "cannot decode a state row; this program may be older than the node",
                 Refusal::new(Code::WireVersion, error.to_string()),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cybermesh_client::Client;
-use cybermesh_executor::rows::{Reported, Space, keys};
+use cybermesh_model::rows::{Reported, Space, keys};
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Refusal, Supported};

@@ -5,8 +5,8 @@
 
 use clap::Args;
 use cybermesh_client::Cluster;
-use cybermesh_executor::policy::Policy;
-use cybermesh_executor::rows::Mode;
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::Mode;
 use cybermesh_proto::message::pb::control::v1::SetPolicy;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::encode_canonical;
@@ -16,7 +16,6 @@ use super::file::{FileArgs, tested_policy};
 use super::proven::{Name, Proven};
 use crate::cli::access::{parse_tenant, text};
 use crate::cli::gov::Signing;
-use crate::cli::nodes::as_of;
 use crate::cli::output::Answer;
 use crate::cli::person::PersonsArg;
 
@@ -54,7 +53,7 @@ pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
     }
     let cluster = signing.nodes.find()?;
     let tenant = policy.id.tenant.as_str();
-    let proven = Proven::query(&cluster, Some(tenant), async |_, proven| Ok(proven)).await?;
+    let proven = cluster.read(|state| Proven::read(state, Some(tenant))).await?;
     let id = &policy.id;
     if *shadow && proven.current().any(|old| old.policy.id == *id && old.mode == Mode::Enabled) {
         let what = format!("{id} is enabled, and a shadow of the same name would stop it and lift its rules");
@@ -68,10 +67,10 @@ pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
 
 pub(super) async fn switch(Switch { name, signing }: &Switch, mode: Mode) -> Result<Answer, Failure> {
     let cluster = signing.nodes.find()?;
-    let proven = Proven::query(&cluster, name.tenant.as_deref(), async |_, proven| Ok(proven)).await?;
+    let proven = cluster.read(|state| Proven::read(state, name.tenant.as_deref())).await?;
     let policy = &name.find("policy", proven.current())?.policy;
     // A refusal has no proof, so a node could hide one tenant to turn the change against another.
-    if name.tenant.is_none() && !proven.has_every_tenant {
+    if name.tenant.is_none() && !proven.as_of.all_tenants {
         let what = "the name may be ambiguous, because you may not read the policies of every tenant";
         return Err(Failure::usage(what, format!("write the name with its tenant, such as {}", policy.id)));
     }
@@ -89,7 +88,7 @@ async fn set(
     let replaced = before.named(policy.id.name.as_str());
     // A needless revision would reset the policy's counters.
     if replaced.is_some_and(|old| old.mode == mode && *old.policy == *policy) {
-        return Ok(Answer::new("nothing to change").field("proven", as_of(&proven.decision)));
+        return Ok(proven.answer("nothing to change".into()));
     }
     before.with(before.next(policy.clone(), mode)).map_err(|invalid| {
         let field = if invalid.field.is_empty() { String::new() } else { format!(": `{}`", invalid.field) };

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use cybermesh_executor::policy::Policy;
+use cybermesh_model::policy::Policy;
 use cybermesh_policy::{FILE_BYTES_MAX, FileError, PolicyFile, TestResult};
 use cybermesh_service::persons::KEEP_MAX;
 use cybermesh_service::{Exit, Failure, files};

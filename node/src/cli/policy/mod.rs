@@ -10,14 +10,14 @@ mod show;
 mod whatif;
 
 use clap::Subcommand;
-use cybermesh_executor::rows::Mode;
+use cybermesh_model::rows::Mode;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 
 use super::output::{Answer, Format};
 
 pub(super) use file::{parse_policy, tested_policy};
-pub(super) use proven::{Proven, enabled_policies};
+pub(super) use proven::enabled_policies;
 
 #[derive(Subcommand)]
 pub(super) enum Command {

@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use cybermesh_client::{Client, Cluster};
-use cybermesh_executor::policy::{Policy, PolicyId};
-use cybermesh_executor::rows::{Mode, Policies, Revision, Row};
+use cybermesh_answers::{Error, State, pb};
+use cybermesh_model::policy::{Policy, PolicyId};
+use cybermesh_model::rows::{Mode, Policies, Revision, Row};
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::consensus::Decision;
-use cybermesh_service::{Exit, Failure};
+use cybermesh_service::Failure;
 
 use crate::cli::access::parse_tenant;
-use crate::cli::nodes::{NodeArgs, as_of};
+use crate::cli::nodes::NodeArgs;
+use crate::cli::nodes::with_proof;
 use crate::cli::output::Answer;
-use crate::cli::rule_rows::complete_for;
 
 #[derive(Args)]
 pub(in crate::cli) struct Tenants {
@@ -25,39 +24,20 @@ pub(in crate::cli) struct Tenants {
 }
 
 /// The policies that a command covers.
-pub(in crate::cli) struct Proven {
-    pub(in crate::cli) decision: Decision,
-    /// The covered tenants, without `*`.
-    pub(in crate::cli) tenants: Vec<String>,
-    pub(super) has_every_tenant: bool,
+pub(super) struct Proven {
+    pub(super) as_of: pb::AsOf,
     /// The row of `*` and of each covered tenant.
-    pub(in crate::cli) rows: BTreeMap<String, Policies>,
+    pub(super) rows: BTreeMap<String, Policies>,
 }
 
 impl Proven {
-    /// Reads the policies of one tenant or of all readable ones, and lets `more` read further rows at that height.
-    pub(in crate::cli) async fn query<T>(
-        cluster: &Cluster,
-        tenant: Option<&str>,
-        more: impl AsyncFn(&mut Client, Self) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let read = async |client: &mut Client| {
-            let (decision, known) = client.tenants_with(tenant).await?;
-            let wanted =
-                known.iter().map(String::as_str).filter(|name| tenant.is_none_or(|only| only == *name));
-            let mut rows = BTreeMap::new();
-            for name in wanted.chain([ALL_TENANTS]) {
-                match client.rows_of(Policies::SPACE, &[name], &decision).await {
-                    Err(failure)
-                        if failure.exit == Exit::Access && tenant.is_none() && name != ALL_TENANTS => {}
-                    found => drop(rows.insert(name.to_owned(), found?.pop().unwrap_or_default())),
-                }
-            }
-            let tenants = Vec::from_iter(rows.keys().filter(|name| *name != ALL_TENANTS).cloned());
-            more(client, Self { decision, has_every_tenant: tenants.len() == known.len(), tenants, rows })
-                .await
-        };
-        cluster.query(async |mut client| client.at_one_height(&read).await).await
+    /// Reads the policies of one tenant, or of all readable ones.
+    pub(super) fn read(state: &mut State<'_>, tenant: Option<&str>) -> Result<Self, Error> {
+        let mut rows = BTreeMap::new();
+        for name in state.tenants(Policies::SPACE, tenant)?.into_iter().chain([ALL_TENANTS.into()]) {
+            rows.insert(name.clone(), state.policies(&name)?);
+        }
+        Ok(Self { as_of: state.as_of(&[]).unwrap_or_default(), rows })
     }
 
     /// Returns the newest revision of each policy that is not removed.
@@ -67,15 +47,13 @@ impl Proven {
 
     /// Begins the answer that shows a list.
     pub(super) fn answer(&self, headline: String) -> Answer {
-        Answer::new(headline)
-            .field("proven", as_of(&self.decision))
-            .field("complete for", complete_for(&self.tenants, self.has_every_tenant))
+        with_proof(Answer::new(headline), Some(&self.as_of), None)
     }
 }
 
 /// Returns the enabled policies of a tenant and of `*`.
 pub(in crate::cli) async fn enabled_policies(nodes: &NodeArgs, tenant: &str) -> Result<Vec<Policy>, Failure> {
-    let proven = Proven::query(&nodes.find()?, Some(tenant), async |_, proven| Ok(proven)).await?;
+    let proven = nodes.find()?.read(|state| Proven::read(state, Some(tenant))).await?;
     let enabled = proven.current().filter(|revision| revision.mode == Mode::Enabled);
     Ok(enabled.map(|revision| Policy::clone(&revision.policy)).collect())
 }

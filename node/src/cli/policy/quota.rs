@@ -1,15 +1,10 @@
 //! `cybermesh quota show`: the proven usage of the quotas in force, at block time.
 
-use std::collections::BTreeMap;
-
 use clap::Subcommand;
-use cybermesh_client::{Client, read_row};
-use cybermesh_executor::in_force::InForce;
-use cybermesh_executor::policy::{Per, Priority, Quota};
-use cybermesh_executor::rows::{KeyRow, Meter, Space, Usage, keys};
+use cybermesh_answers::{Error, State};
+use cybermesh_model::policy::{Per, Priority, Quota};
+use cybermesh_model::rows::{Meter, Usage};
 use cybermesh_policy::{print_condition, print_rate};
-use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::wire::Text;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 
@@ -25,37 +20,32 @@ pub(in crate::cli) enum Command {
 }
 
 pub(in crate::cli) fn run(Command::Show(arguments): &Command) -> Result<Answer, Failure> {
-    block_on(Proven::query(&arguments.nodes.find()?, arguments.tenant.as_deref(), show))
+    block_on(arguments.nodes.find()?.read(|state| show(state, arguments.tenant.as_deref())))
 }
 
-async fn show(client: &mut Client, proven: Proven) -> Result<Answer, Failure> {
-    let now_ms = proven.decision.time_us.get() / 1000;
-    let mut owners = BTreeMap::new();
-    for (key, value) in client.subtree(&keys::single(Space::Keys), proven.decision.height.get()).await?.rows {
-        owners.insert(key, read_row::<KeyRow>(&value)?.subject);
-    }
+fn show(state: &mut State<'_>, tenant: Option<&str>) -> Result<Answer, Error> {
+    let proven = Proven::read(state, tenant)?;
     let mut lines = Vec::new();
-    for tenant in &proven.tenants {
-        let usages: Vec<Usage> = client.rows_of(Space::Usage, &[tenant], &proven.decision).await?;
-        let rows = [ALL_TENANTS, tenant].map(|scope| proven.rows.get(scope).cloned());
-        for (policy, position, quota) in InForce::new(rows.into_iter().flatten()).all_quotas() {
+    for tenant in &proven.as_of.tenants {
+        let usages: Vec<Usage> = state.rows(tenant)?;
+        for (policy, position, quota) in state.in_force(tenant)?.all_quotas() {
             let mut holders = Vec::new();
             for usage in usages.iter().filter(|usage| usage.account.policy == *policy) {
-                let owner = usage.account.kid.and_then(|kid| owners.get(&keys::by_kid(Space::Keys, &kid)));
+                let owner = usage.account.kid.map_or(Ok(None), |kid| state.owner(kid))?;
                 // An earlier revision may have had the other kind of quota at this position.
                 if usage.account.quota == position && owner.is_some() == (quota.per == Per::Producer) {
-                    holders.push((owner.map_or("(all)", Text::as_str), usage.events, usage.bytes));
+                    holders.push((owner.unwrap_or("(all)".into()), usage.events, usage.bytes));
                 }
             }
-            holders.sort_by_key(|(owner, ..)| *owner);
+            holders.sort_by_key(|(owner, ..)| owner.clone());
             if holders.is_empty() {
-                holders.push((if quota.per == Per::Tenant { "(all)" } else { "(each)" }, None, None));
+                holders.push((if quota.per == Per::Tenant { "(all)" } else { "(each)" }.into(), None, None));
             }
             let priority = quota.priority.map_or("any", Priority::name);
             let terms = [priority.into(), policy.to_string(), print_condition(&quota.condition)];
             for (owner, events, bytes) in holders {
-                for limit in limits(quota, events, bytes, now_ms) {
-                    lines.push([[tenant.clone(), owner.into()].as_slice(), &limit, &terms].concat());
+                for limit in limits(quota, events, bytes, state.now_ms) {
+                    lines.push([[tenant.clone(), owner.clone()].as_slice(), &limit, &terms].concat());
                 }
             }
         }

@@ -1,14 +1,16 @@
 //! `cybermesh policy list|show|history`: the proven revisions of policies, and what they have done.
 
 use clap::Args;
+use cybermesh_answers::json::names::mode;
+use cybermesh_answers::{Error, State, pb};
 use cybermesh_client::Client;
-use cybermesh_executor::rows::{Activity, Revision, Row as _};
+use cybermesh_model::rows::{Activity, Revision, Row};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_service::Failure;
-use cybermesh_service::time::utc_from_ms;
 
 use super::proven::{Name, Proven, Tenants};
 use crate::cli::nodes::NodeArgs;
+use crate::cli::nodes::with_proof;
 use crate::cli::output::{Answer, plural};
 
 #[derive(Args)]
@@ -37,88 +39,82 @@ pub(in crate::cli) struct History {
 
 const COLUMNS: [&str; 6] = ["policy", "revision", "version", "mode", "since", "reason"];
 
-fn line(revision: &Revision) -> Vec<String> {
-    let Revision { number, mode, at_ms, reason, policy, .. } = revision;
-    let since = if *at_ms == 0 { "genesis".into() } else { utc_from_ms(*at_ms) };
-    let reason = String::from_utf8_lossy(reason.as_slice()).into_owned();
-    vec![policy.id.to_string(), number.to_string(), policy.version.clone(), mode.name().into(), since, reason]
+fn line(pb::Policy { policy, revision, version, mode, since, reason, .. }: &pb::Policy) -> Vec<String> {
+    let since = since.map_or("genesis".into(), |since| since.to_string());
+    vec![policy.clone(), revision.to_string(), version.clone(), mode::of(*mode).into(), since, reason.clone()]
 }
 
 pub(super) async fn list(Tenants { tenant, nodes }: &Tenants) -> Result<Answer, Failure> {
-    let proven = Proven::query(&nodes.find()?, tenant.as_deref(), async |_, proven| Ok(proven)).await?;
-    let lines = Vec::from_iter(proven.current().map(line));
-    let noun = if lines.len() == 1 { "policy" } else { "policies" };
-    Ok(proven.answer(format!("{} {noun}", lines.len())).table("policies", &COLUMNS, lines))
+    let tenant = tenant.clone().unwrap_or_default();
+    let list = nodes.find()?.ask(pb::ListPoliciesRequest { tenant, ..Default::default() }).await?;
+    let noun = if list.policies.len() == 1 { "policy" } else { "policies" };
+    let answer =
+        with_proof(Answer::new(format!("{} {noun}", list.policies.len())), list.as_of.as_ref(), None);
+    Ok(answer.entries("policies", &COLUMNS, &list.policies, line).of(&list))
 }
 
-async fn revisions(client: &mut Client, proven: &Proven) -> Result<Vec<Revision>, Failure> {
-    let scopes = Vec::from_iter(proven.rows.keys().map(String::as_str));
-    client.rows_of(Revision::SPACE, &scopes, &proven.decision).await
+/// Reads the policies, with further rows of `*` and of each covered tenant.
+fn with_rows<R: Row>(state: &mut State<'_>, tenant: Option<&str>) -> Result<(Proven, Vec<R>), Error> {
+    let proven = Proven::read(state, tenant)?;
+    let mut rows = Vec::new();
+    // A policy is active only in tenants.
+    for scope in proven.rows.keys().filter(|scope| *scope != ALL_TENANTS || R::SPACE != Activity::SPACE) {
+        rows.extend(state.rows(scope)?);
+    }
+    Ok((proven, rows))
 }
 
 pub(super) async fn show(Show { name, revision, nodes }: &Show) -> Result<Answer, Failure> {
-    let read = async |client: &mut Client, proven: Proven| {
-        if let Some(number) = *revision {
-            let all = revisions(client, &proven).await?;
-            let numbered = all.iter().filter(|revision| revision.number == number);
-            return Ok(describe(&proven, name.find(&format!("revision {number} of a policy"), numbered)?));
-        }
-        let current = name.find("policy", proven.current())?;
-        let id = &current.policy.id;
-        let tenants = proven.tenants.iter().map(String::as_str);
-        let tenants =
-            Vec::from_iter(tenants.filter(|name| [name, ALL_TENANTS].contains(&id.tenant.as_str())));
-        let mut rows: Vec<Activity> = client.rows_of(Activity::SPACE, &tenants, &proven.decision).await?;
-        rows.retain(|row| row.policy == *id);
-        Ok(with_activity(describe(&proven, current), current, &rows))
-    };
     // A policy of `*` acts in every tenant.
-    Proven::query(&nodes.find()?, name.tenant.as_deref().filter(|tenant| *tenant != ALL_TENANTS), read).await
+    let tenant = name.tenant.as_deref().filter(|tenant| *tenant != ALL_TENANTS);
+    if let Some(number) = *revision {
+        let (proven, all) = nodes.find()?.read(|state| with_rows::<Revision>(state, tenant)).await?;
+        let numbered = all.iter().filter(|revision| revision.number == number);
+        return Ok(describe(&proven, name.find(&format!("revision {number} of a policy"), numbered)?, None));
+    }
+    let (proven, mut rows) = nodes.find()?.read(|state| with_rows::<Activity>(state, tenant)).await?;
+    let current = name.find("policy", proven.current())?;
+    rows.retain(|row| row.policy == current.policy.id);
+    Ok(describe(&proven, current, Some(&rows)))
 }
 
-fn describe(proven: &Proven, revision: &Revision) -> Answer {
-    let answer = proven.answer(format!("the policy {}", revision.policy.id));
-    let fields = COLUMNS.into_iter().zip(line(revision)).skip(1);
-    let answer = fields.fold(answer, |answer, (name, value)| answer.field(name, value));
-    answer.document("text", cybermesh_policy::print(&revision.policy))
-}
-
-/// Adds the sums over all tenants. Only the matches start afresh with each revision.
-fn with_activity(mut answer: Answer, revision: &Revision, rows: &[Activity]) -> Answer {
-    let sum = |number: &dyn Fn(&Activity) -> u64| rows.iter().map(number).fold(0, u64::saturating_add);
-    for (name, total) in [
-        ("blocks", sum(&|row| row.blocks)),
-        ("decided too late", sum(&|row| row.late)),
-        ("proposed as too wide", sum(&|row| row.too_wide)),
-        ("proposed beyond max_blocks", sum(&|row| row.too_many)),
-    ] {
-        answer = answer.field_as(name, total.to_string(), total);
+/// Describes a revision. Only the present one has figures.
+fn describe(proven: &Proven, revision: &Revision, activities: Option<&[Activity]>) -> Answer {
+    let policy = pb::Policy::new(revision, activities.unwrap_or_default());
+    let mut answer = proven.answer(format!("the policy {}", policy.policy));
+    for (name, value) in COLUMNS.into_iter().zip(line(&policy)).skip(1) {
+        answer = answer.field(name, value);
     }
-    let mut lines = Vec::new();
-    for (position, rule) in revision.policy.rules.iter().enumerate() {
-        let matches = sum(&|row| match row.matches.get(position) {
-            Some(matches) if row.revision == revision.number => *matches,
-            _ => 0,
-        });
-        lines.push(vec![rule.name.to_string(), rule.action.name().into(), matches.to_string()]);
+    if activities.is_some() {
+        let lines = policy
+            .clauses
+            .iter()
+            .map(|clause| vec![clause.name.clone(), clause.action.clone(), clause.matches.to_string()]);
+        answer = answer
+            .field("blocks", policy.blocks.to_string())
+            .field("decided too late", policy.late.to_string())
+            .field("proposed as too wide", policy.too_wide.to_string())
+            .field("proposed beyond max_blocks", policy.too_many.to_string())
+            .table("clauses", &["policy rule", "action", "matches"], lines.collect());
     }
-    answer.table("policy rules", &["policy rule", "action", "matches"], lines)
+    answer.of(&policy).document("text", cybermesh_policy::print(&revision.policy))
 }
 
 pub(super) async fn history(History { name, limit, nodes }: &History) -> Result<Answer, Failure> {
-    let read = async |client: &mut Client, proven: Proven| {
-        let mut all = revisions(client, &proven).await?;
-        all.retain(|revision| name.as_ref().is_none_or(|name| name.matches(&revision.policy.id)));
-        all.sort_by_key(|revision| (revision.at_ms, revision.number));
-        let mut lines = Vec::new();
-        for revision in all.iter().skip(all.len().saturating_sub(*limit)) {
-            lines.push([vec![height(client, revision).await?], line(revision)].concat());
-        }
-        let columns = [&["height"], COLUMNS.as_slice()].concat();
-        let headline = format!("{} of {}", lines.len(), plural(all.len(), "revision"));
-        Ok(proven.answer(headline).table("revisions", &columns, lines))
-    };
-    Proven::query(&nodes.find()?, name.as_ref().and_then(|name| name.tenant.as_deref()), read).await
+    let tenant = name.as_ref().and_then(|name| name.tenant.as_deref());
+    let mut client = nodes.find()?.client().await?;
+    let (proven, mut all) = client.read(|state| with_rows::<Revision>(state, tenant)).await?;
+    all.retain(|revision| name.as_ref().is_none_or(|name| name.matches(&revision.policy.id)));
+    all.sort_by_key(|revision| (revision.at_ms, revision.number));
+
+    let mut lines = Vec::new();
+    for revision in all.iter().skip(all.len().saturating_sub(*limit)) {
+        lines.push(
+            [vec![height(&mut client, revision).await?], line(&pb::Policy::new(revision, &[]))].concat(),
+        );
+    }
+    let headline = format!("{} of {}", lines.len(), plural(all.len(), "revision"));
+    Ok(proven.answer(headline).table("revisions", &[&["height"], COLUMNS.as_slice()].concat(), lines))
 }
 
 /// Returns the height from the transaction's receipt, unless the node has pruned it or the client may not read it.

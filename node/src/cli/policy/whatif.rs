@@ -4,10 +4,12 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use cybermesh_client::{Client, Cluster, HeightSource, Source as _, SourceError};
-use cybermesh_executor::chain::Chain;
-use cybermesh_executor::rows::{Space, keys};
+use cybermesh_answers::{Error, State};
+use cybermesh_client::{Cluster, HeightSource, Source as _, SourceError};
+use cybermesh_model::chain::Chain;
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_policy::whatif::{History, Limits, Present, Tally, WhatIf, WhatIfError};
+use cybermesh_proto::Refusal;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Digest, Height, Kid};
@@ -20,7 +22,7 @@ use super::proven::Proven;
 use crate::cli::nodes::{NodeArgs, as_of};
 use crate::cli::output::{Answer, Format, plural};
 use crate::cli::person::PersonsArg;
-use crate::cli::rows::{parameters, read, require_audit};
+use crate::cli::rows::require_audit;
 
 /// Both runs together keep at most 2 million rows, which suffice for about a million subjects.
 const ENTRIES_MAX: usize = 2_000_000;
@@ -57,9 +59,9 @@ pub(super) async fn run(arguments: &Arguments, format: Format) -> Result<Answer,
         let remedy = "use a credential with the role auditor for `*`: only whole blocks prove that no event is missing";
         Failure::from(error).with_remedy(remedy)
     })?;
-    client.tenants_with(Some(policy.id.tenant.as_str())).await?;
+    client.read(|state| state.tenants(Space::Policies, Some(policy.id.tenant.as_str()))).await?;
     let chain = Chain::new(client.light_client().genesis());
-    let (last, present) = Proven::query(&cluster, None, present).await?;
+    let (last, present) = cluster.read(present).await?;
     let headline = format!("the present policies → with {} {}", policy.id, policy.version);
     let limits = Limits { entries: ENTRIES_MAX, rules: if format == Format::Json { RULES_MAX } else { 0 } };
     let mut whatif = WhatIf::new(&chain, &cybermesh_keys::Fast, &present, policy, limits).map_err(failure)?;
@@ -85,19 +87,19 @@ pub(super) async fn run(arguments: &Arguments, format: Format) -> Result<Answer,
 }
 
 /// Reads the parameters and the keys at the height of the policies.
-async fn present(client: &mut Client, proven: Proven) -> Result<(Decision, Present), Failure> {
-    if !proven.has_every_tenant {
-        return Err(Failure::not_found(
-            "the node withholds the policies of a tenant, so the comparison would be wrong",
-        ));
+fn present(state: &mut State<'_>) -> Result<(Decision, Present), Error> {
+    let proven = Proven::read(state, None)?;
+    if !proven.as_of.all_tenants {
+        let note = "the node withholds the policies of a tenant, so the comparison would be wrong";
+        return Err(Refusal::new(Code::ApiNotFound, note).into());
     }
-    let height = proven.decision.height.get();
-    let mut present = Present { parameters: parameters(client, height).await?.1, ..Present::default() };
-    for (key, value) in client.subtree(&keys::single(Space::Keys), height).await?.rows {
-        present.keys.extend(Digest::from_slice(keys::name_of(&key)).map(Kid).zip(Some(read(&value)?)));
+    let mut present = Present { parameters: state.parameters()?, ..Present::default() };
+    let mut registry = keys::whole(keys::single(Space::Keys));
+    while let Some((key, row)) = state.next(&mut registry)? {
+        present.keys.extend(Digest::from_slice(keys::name_of(&key)).map(Kid).zip(Some(row)));
     }
     present.policies.extend(proven.rows.into_iter().filter_map(|(name, row)| Some((Text::new(&name)?, row))));
-    Ok((proven.decision, present))
+    Ok((state.decision.clone(), present))
 }
 
 /// Returns the height after the newest one that is proven to be older than `since_ms`. Pruned heights prove nothing.
@@ -199,7 +201,7 @@ fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
         |[added, removed]: [u64; 2], noun| format!("+{}, −{}", plural(added, noun), plural(removed, noun));
     let numbers = |[added, removed]: [u64; 2]| json!({ "added": added, "removed": removed });
     let [present, candidate] = [present, candidate].map(|run| {
-        let rules = Vec::from_iter(run.rules.iter().cloned().map(cybermesh_api::json::rule));
+        let rules = Vec::from_iter(run.rules.iter().cloned().map(cybermesh_api::pb::Rule::from));
         json!({ "rules": rules, "complete": rules.len() == run.changes })
     });
     let verb = if hits == 1 { "hits a judged false positive" } else { "hit judged false positives" };

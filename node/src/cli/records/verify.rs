@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use cybermesh_answers::json::names::ruleaction;
+use cybermesh_answers::with_percent;
 use cybermesh_ingest::kafka::outcome;
 use cybermesh_keys::Fast;
 use cybermesh_proto::message::pb::control::v1::PolicyRule;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{ChainId, Code, Height, ItemId};
-use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure};
 use cybermesh_verify::{Defect, Pass, Report, SavedCheck, Scope};
 use prost::Message as _;
@@ -20,7 +21,6 @@ use prost::Message as _;
 use super::{GENESIS_FILE, for_each_record, open_genesis, segments, show_progress};
 use crate::cli::outcome::identity;
 use crate::cli::output::{Answer, plural};
-use crate::cli::rule_rows::with_percent;
 
 #[derive(Args)]
 pub(in crate::cli) struct Records {
@@ -139,15 +139,15 @@ fn check_segment(
 /// Describes a record of `control.policy.v1`, if it is about this subject.
 fn rule_row(value: &[u8], subject: &str, height: Height) -> Option<Vec<String>> {
     let leaf = record_from_bytes(value).ok()?.leaf?;
-    let change = cybermesh_api::json::rule(PolicyRule::decode(leaf.value.as_slice()).ok()?);
-    let rule = change.rule;
+    let rule = cybermesh_api::pb::Rule::from(PolicyRule::decode(leaf.value.as_slice()).ok()?);
+
     if rule.value != subject {
         return None;
     }
-    let what = format!("{} {} {}", rule.action?, rule.kind, rule.value);
-    let how = if change.lifted { "lifted" } else { "made" };
+    let what = format!("{} {} {}", ruleaction::of(rule.action), rule.kind, rule.value);
+    let how = if rule.lifted { "lifted" } else { "made" };
     let reason = with_percent(&rule.reason);
-    Some(vec![height.to_string(), how.into(), what, rule.scope, utc_from_ms(rule.expires_at_ms), reason])
+    Some(vec![height.to_string(), how.into(), what, rule.scope, rule.expires_at?.to_string(), reason])
 }
 
 fn with_outcome(answer: Answer, id: ItemId, found: Option<(Code, Height)>) -> Answer {

@@ -5,15 +5,13 @@ use std::collections::BTreeMap;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use cybermesh_api::pb;
-use cybermesh_proto::Code;
-use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::process::block_on;
-use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure};
 use serde_json::{Value, json};
 
 use super::filter::{Paging, with_completeness};
-use super::found::{Found, Sequence, invalid};
+use super::found::{invalid, search, verify};
+use crate::cli::agent_rows::{subject, title};
 use crate::cli::nodes::NodeArgs;
 use crate::cli::output::{Answer, plural};
 use crate::cli::rule_rows::parse_one_tenant;
@@ -45,62 +43,53 @@ pub(in crate::cli) fn run(Case { id, tenant, limit, nodes }: &Case) -> Result<An
     let cluster = nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
-        let mut searched = None;
         let mut read = async |oldest_first| {
-            let (mut events, mut sequence) = (Vec::new(), Sequence::new(oldest_first));
-            let page = async |from, limit| {
-                let request = pb::SearchRequest { filter: Some(filter.clone()), from, limit, oldest_first };
-                let reply = client.search(request).await?;
-                sequence.extend(&client, &reply.events)?;
-                searched = searched.or(reply.searched);
-                let count = reply.events.len();
-                events.extend(reply.events);
-                Ok((count, reply.next))
+            let mut events = Vec::new();
+            let request =
+                pb::ListEventsRequest { filter: Some(filter.clone()), oldest_first, ..Default::default() };
+            let keep = async |_: &mut cybermesh_client::Client, page| {
+                events.extend(page);
+                Ok(())
             };
-            let (_, next) = Paging::first(*limit).read(page).await?;
-            Ok::<_, Failure>((events, next))
+            let (_, list) = search(&mut client, request, &Paging::first(*limit), keep).await?;
+            Ok::<_, Failure>(pb::EventList { events, ..list })
         };
-        // A node reads a case from its beginning without a scan. Of a longer case, the newest events matter most.
-        let (mut events, mut next) = read(true).await?;
-        if !next.is_empty() {
-            (events, next) = read(false).await?;
-            events.reverse();
+        let mut list = read(true).await?;
+        if list.next_page_token.is_some() {
+            list = read(false).await?;
+            list.events.reverse();
         }
-        let events = Found::verified(&mut client, &events).await?;
-        if !events.iter().all(|found| belongs_to(found.signed.event(), id)) {
+        verify(&mut client, &list.events).await?;
+        let events = Vec::from_iter(list.events.iter().filter_map(|item| Some((item, item.event.as_ref()?))));
+        if !events.iter().all(|(_, event)| event.correlation_id() == id) {
             return Err(invalid(&client, "a listed event belongs to another case"));
         }
-        let answer = with_completeness(describe(id, &events), client.name(), searched);
-        if next.is_empty() && events.is_empty() {
+        let answer = with_completeness(describe(id, &events), client.name(), list.as_of.as_ref());
+        if list.next_page_token.is_none() && events.is_empty() {
             let note = "ids are case-sensitive; `cybermesh event list` shows them in the column `case`";
             return Ok(answer.field("note", note).with_exit(Exit::NotFound));
         }
-        if next.is_empty() {
+        if list.next_page_token.is_none() {
             return Ok(answer);
         }
         Ok(answer.field("left out", "older events may exist: raise --limit, or use `event list --case`"))
     })
 }
 
-fn belongs_to(event: &Event, case: &str) -> bool {
-    event.trace.as_ref().is_some_and(|trace| trace.correlation_id == case)
-}
-
 /// Describes the events of a case, which are in the order of their decisions.
-fn describe(id: &str, events: &[Found]) -> Answer {
-    let step = |found: &Found| {
-        let event = found.signed.event();
+fn describe(id: &str, events: &[(&pb::Item, &pb::Event)]) -> Answer {
+    let step = |&(found, event): &(&pb::Item, &pb::Event)| {
         vec![
-            json!(utc_from_ms(found.time_ms)),
-            json!(found.producer),
+            json!(found.time),
+            json!(found.producer_name),
             json!(resource(event)),
             json!(status(event)),
-            json!(found.title()),
-            json!(found.outcome.name()),
-            json!(found.signed.id().to_string()),
+            json!(title(event)),
+            json!(found.outcome.as_ref().map(|outcome| &outcome.code)),
+            json!(event.id),
             json!(event.tenant),
             json!(event.r#type),
-            json!(utc_from_ms(event.created_at_ms)),
+            json!(event.created_at),
         ]
     };
     let shown = ["time", "producer", "resource", "status", "title", "outcome", "event"];
@@ -118,22 +107,19 @@ fn describe(id: &str, events: &[Found]) -> Answer {
 
 /// Returns a row for each resource with an applied event. The producers' times decide which event is the newest, so a
 /// delayed or redriven event does not take a status back.
-fn newest_statuses(events: &[Found]) -> Vec<Vec<Value>> {
-    let is_applied = |found: &&Found| {
-        matches!(found.outcome, Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied)
-    };
-    let mut applied: Vec<_> = events.iter().filter(is_applied).collect();
-    applied.sort_by_key(|found| found.signed.event().created_at_ms);
+fn newest_statuses(events: &[(&pb::Item, &pb::Event)]) -> Vec<Vec<Value>> {
+    let mut applied: Vec<_> =
+        events.iter().filter(|(item, _)| item.outcome.iter().any(|outcome| outcome.applied)).collect();
+    applied.sort_by_key(|(_, event)| event.created_at);
     let mut newest = BTreeMap::new();
-    for found in applied {
-        let event = found.signed.event();
+    for (found, event) in applied {
         let row = vec![
             json!(resource(event)),
             json!(status(event)),
-            json!(utc_from_ms(event.created_at_ms)),
-            json!(found.producer),
+            json!(event.created_at),
+            json!(found.producer_name),
             json!(event.tenant),
-            json!(found.signed.id().to_string()),
+            json!(event.id),
         ];
         newest.insert((&event.tenant, resource(event)), row);
     }
@@ -141,18 +127,15 @@ fn newest_statuses(events: &[Found]) -> Vec<Vec<Value>> {
 }
 
 /// Returns the event's resource, or else its subject.
-fn resource(event: &Event) -> String {
-    if event.resource.is_empty() {
-        return format!("{} {}", event.entity_kind, event.entity_value);
-    }
-    event.resource.clone()
+fn resource(event: &pb::Event) -> String {
+    event.resource.clone().unwrap_or_else(|| subject(event))
 }
 
 /// Returns the label `status`, or else the action in the type, such as `Settled` in `Payment.Settled.v1`. The action
 /// `StatusUpdated` names no status, so its JSON payload may name one.
-fn status(event: &Event) -> String {
-    if let Some(label) = event.labels.iter().find(|label| label.name == "status") {
-        return label.value.clone();
+fn status(event: &pb::Event) -> String {
+    if let Some(label) = event.labels.get("status") {
+        return label.clone();
     }
     let action = event.r#type.split('.').nth(1).unwrap_or(&event.r#type);
     if action == "StatusUpdated"

@@ -1,10 +1,11 @@
 //! The options that select events and page through a list.
 
 use clap::Args;
+use cybermesh_answers::at;
 use cybermesh_api::pb;
 use cybermesh_proto::Code;
 use cybermesh_service::Failure;
-use cybermesh_service::time::{parse_time, utc_from_ms};
+use cybermesh_service::time::parse_time;
 
 use crate::cli::output::{Answer, SEVERITIES};
 use crate::cli::person::{PERSON, PersonsArg};
@@ -36,8 +37,8 @@ impl Range {
             return Err(Failure::usage("the range of time is empty", "give --since the earlier time"));
         }
         Ok(pb::Filter {
-            since_ms: self.since.unwrap_or(0),
-            until_ms: self.until.unwrap_or(0),
+            since: self.since.and_then(at),
+            until: self.until.and_then(at),
             tenant: self.tenant.clone().unwrap_or_default(),
             ..pb::Filter::default()
         })
@@ -105,7 +106,7 @@ impl Filter {
         if let Some(text) = &self.subject {
             let subject = self.persons.subject(parse_subject(text, self.kind.as_deref())?, tenant, None)?;
             filter.kind = subject.kind.to_string();
-            filter.value = subject.value.to_string();
+            filter.subject = subject.value.to_string();
         }
         Ok(filter)
     }
@@ -172,11 +173,8 @@ impl Paging {
 }
 
 /// Adds the cursor that continues a list.
-pub(in crate::cli) fn with_next(answer: Answer, next: &str) -> Answer {
-    if next.is_empty() {
-        return answer.json_field("next", None::<String>);
-    }
-    answer.field_as("next", format!("more may follow: add --all, or --from {next}"), next)
+pub(super) fn with_next(answer: Answer, next: Option<&String>) -> Answer {
+    answer.optional("next", next.map(|next| format!("more may follow: add --all, or --from {next}")))
 }
 
 /// Names the kind of subject in an empty answer, because the command may have guessed the wrong one.
@@ -189,19 +187,19 @@ pub(super) fn with_kind(answer: Answer, kind: &str, rows: usize) -> Answer {
 }
 
 /// Says which part of the chain an answer covers, and that only the node vouches for its completeness.
-pub(in crate::cli) fn with_completeness(
-    answer: Answer,
-    node: &str,
-    searched: Option<pb::Searched>,
-) -> Answer {
-    let pb::Searched { height, time_ms, complete_since_ms } = searched.unwrap_or_default();
-    let text = format!("only the word of {node}, up to height {height}, {}", utc_from_ms(time_ms));
-    let answer = answer.field_as("completeness", text, "unproven").json_field("height", height);
-    if complete_since_ms == 0 {
-        return answer.json_field("complete_since", None::<String>);
-    }
-    let since = utc_from_ms(complete_since_ms);
-    answer.field_as("complete since", format!("{since}; the answer lacks the older part of the range"), since)
+pub(super) fn with_completeness(answer: Answer, node: &str, as_of: Option<&pb::AsOf>) -> Answer {
+    let pb::AsOf { height, time, complete_since, .. } = as_of.cloned().unwrap_or_default();
+    let since = complete_since.map(|since| format!("{since}; the answer lacks the older part of the range"));
+    let word = format!("only the word of {node}, up to height {height}, {}", time.unwrap_or_default());
+    answer.field("completeness", word).optional("complete since", since)
+}
+
+/// Adds a page of a search to what the earlier pages cover. The client, and not the node, says what is unproven.
+pub(super) fn cover(all: &mut Option<pb::AsOf>, page: Option<pb::AsOf>) {
+    let pb::AsOf { height, time, complete_since, .. } = page.unwrap_or_default();
+    let all =
+        all.get_or_insert(pb::AsOf { height, time, unproven: vec!["all".into()], ..Default::default() });
+    all.complete_since = all.complete_since.max(complete_since);
 }
 
 #[cfg(test)]
@@ -245,9 +243,8 @@ mod tests {
 
     #[test]
     fn answer_about_a_pruned_range_says_since_when_it_is_complete() {
-        let searched = pb::Searched { height: 9, time_ms: 5000, complete_since_ms: 1000 };
-        let json = with_completeness(Answer::new("none"), "node-1", Some(searched)).to_json();
-        assert_eq!(json["complete_since"], "1970-01-01T00:00:01.000Z");
-        assert_eq!(json["completeness"], "unproven");
+        let as_of = pb::AsOf { complete_since: at(1000), ..Default::default() };
+        let json = with_completeness(Answer::new("none"), "node-1", Some(&as_of)).to_json();
+        assert!(json["complete_since"].as_str().unwrap().starts_with("1970-01-01T00:00:01.000Z"));
     }
 }

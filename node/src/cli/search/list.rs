@@ -5,11 +5,15 @@ use cybermesh_api::pb;
 use cybermesh_service::Failure;
 use cybermesh_service::persons::Names;
 use cybermesh_service::process::block_on;
+use serde_json::{Value, json};
 
 use super::filter::{Filter, Paging, with_completeness, with_kind, with_next};
-use super::found::{Found, Sequence};
+use super::found::{search, verify};
+use crate::cli::agent_rows::{sensor, subject, title};
 use crate::cli::nodes::NodeArgs;
+use crate::cli::output::severity_name;
 use crate::cli::output::{Answer, Format, plural};
+use crate::cli::table::Table;
 
 #[derive(Args)]
 pub(in crate::cli) struct List {
@@ -34,48 +38,63 @@ pub(in crate::cli) fn run(arguments: &List, format: Format) -> Result<Answer, Fa
     let cluster = nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
-        let mut table = Found::table("events");
-        let mut searched: Option<pb::Searched> = None;
-        let mut sequence = Sequence::new(*oldest_first);
-        let page = async |from, limit| {
-            let request =
-                pb::SearchRequest { filter: Some(filter.clone()), from, limit, oldest_first: *oldest_first };
-            let reply = client.search(request).await?;
-            sequence.extend(&client, &reply.events)?;
-            let events = if *no_verify {
-                reply
-                    .events
-                    .iter()
-                    .map(|found| Found::unverified(&client, found))
-                    .collect::<Result<_, _>>()?
-            } else {
-                Found::verified(&mut client, &reply.events).await?
-            };
-            // A list from the newest event covers no height after its first page, and pruning goes on meanwhile.
-            let covered = reply.searched.unwrap_or_default();
-            let all = searched.get_or_insert(covered);
-            all.complete_since_ms = all.complete_since_ms.max(covered.complete_since_ms);
-            let mut names = Names::new(store.as_ref());
-            let mut rows = Vec::from_iter(events.iter().map(|found| found.row(format)));
-            for (row, found) in rows.iter_mut().zip(&events) {
-                row.iter_mut().try_for_each(|cell| names.restore(&found.signed.event().tenant, cell))?;
+        let shown = ["time", "producer", "subject", "severity", "title", "outcome", "case", "event"];
+        let mut table =
+            Table::new("events", &shown, &["tenant", "type", "resource", "labels", "height"], Vec::new());
+        let take = async |client: &mut cybermesh_client::Client, items: Vec<pb::Item>| {
+            if !*no_verify {
+                verify(client, &items).await?;
             }
-            table.add_page(rows, format)?;
-            Ok((events.len(), reply.next))
+            let mut names = Names::new(store.as_ref());
+            let mut page = Vec::new();
+            for item in &items {
+                let Some(event) = &item.event else { continue };
+                let mut entry = json!(item);
+                let mut cells = row(item, event, format);
+                cells
+                    .iter_mut()
+                    .chain([&mut entry])
+                    .try_for_each(|value| names.restore(&event.tenant, value))?;
+                page.push((entry, cells));
+            }
+            table.add_page(page, format)
         };
-        let (count, next) = paging.read(page).await?;
+        let request = pb::ListEventsRequest {
+            filter: Some(filter.clone()),
+            oldest_first: *oldest_first,
+            ..Default::default()
+        };
+        let (count, list) = search(&mut client, request, paging, take).await?;
+
         let order = if *oldest_first { "oldest" } else { "newest" };
         let proven = if *no_verify {
             "nothing; `cybermesh event why EVENT` proves an event"
         } else {
             "each event, with its time, producer and outcome"
         };
-        let answer = Answer::new(format!("{}, {order} first", plural(count, "event"))).field_as(
-            "proven",
-            proven,
-            !*no_verify,
-        );
-        let answer = with_kind(answer, &filter.kind, count);
-        Ok(with_next(with_completeness(answer, client.name(), searched), &next).list(table))
+        let answer =
+            Answer::new(format!("{}, {order} first", plural(count, "event"))).field("proven", proven);
+        let answer =
+            with_completeness(with_kind(answer, &filter.kind, count), client.name(), list.as_of.as_ref());
+        Ok(with_next(answer, list.next_page_token.as_ref()).list(table).of(&list))
     })
+}
+
+fn row(item: &pb::Item, event: &pb::Event, format: Format) -> Vec<Value> {
+    let is_text = format == Format::Table;
+    vec![
+        json!(item.time),
+        if is_text { json!(sensor(event, item.producer_name())) } else { json!(item.producer_name) },
+        json!(subject(event)),
+        if is_text && event.severity_id == 0 { Value::Null } else { json!(severity_name(event.severity_id)) },
+        json!(title(event)),
+        json!(item.outcome.as_ref().map(|outcome| &outcome.code)),
+        json!(event.correlation_id),
+        json!(event.id),
+        json!(event.tenant),
+        json!(event.r#type),
+        json!(event.resource),
+        json!(event.labels),
+        json!(item.height),
+    ]
 }

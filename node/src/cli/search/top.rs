@@ -2,18 +2,19 @@
 
 use clap::{Args, Subcommand};
 use cybermesh_api::pb;
-use cybermesh_proto::{Digest, Kid};
 use cybermesh_service::Failure;
 use cybermesh_service::persons::Names;
 use cybermesh_service::process::block_on;
-use cybermesh_service::time::utc_from_ms;
 use serde_json::{Value, json};
 
+use super::filter::cover;
 use super::filter::{Filter, PAGE_MAX, with_completeness, with_kind};
-use super::found::Found;
+use super::found::verify;
+use crate::cli::agent_rows::{subject, title};
 use crate::cli::nodes::NodeArgs;
+use crate::cli::output::severity_name;
 use crate::cli::output::{Answer, plural};
-use crate::cli::rows::Owners;
+use crate::cli::table::Format;
 use crate::cli::table::Table;
 
 #[derive(Subcommand)]
@@ -48,54 +49,64 @@ pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
     };
     let store = filter.persons.open()?;
     let filter = filter.read()?;
-    let request = pb::TopRequest { filter: Some(filter.clone()), by: by.into(), limit: *limit, step_ms: 0 };
+    let request =
+        pb::CountEventsRequest { filter: Some(filter.clone()), by: by.into(), limit: *limit, step_ms: 0 };
     let cluster = nodes.find()?;
     block_on(async {
         let mut client = cluster.client().await?;
-        let pb::TopReply { searched, groups, events } = client.top(request).await?;
-        // An answer has room for 3 MiB of events, so its last groups may have none.
-        let newest = Vec::from_iter(groups.iter().map_while(|group| group.newest.clone()));
-        let mut newest = Found::verified(&mut client, &newest).await?.into_iter();
-        let mut owners = Owners::default();
-        let mut rows = Vec::new();
-        for group in &groups {
-            let Some(newest) = newest.next() else {
-                let name = match Digest::from_hex(&group.key).filter(|_| by == pb::Group::Producers) {
-                    Some(kid) => owners.read(&mut client, Kid(kid)).await?,
-                    None => group.key.clone(),
-                };
-                let mut row = vec![json!(format!("(unproven) {name}")), json!(group.events)];
-                row.resize(7, Value::Null);
-                rows.push(row);
-                continue;
-            };
-            let event = newest.signed.event();
-            // The name comes from the proven event, so a node cannot accuse a subject that no event names.
-            let name = match by {
-                pb::Group::Subjects => format!("{} {}", event.entity_kind, event.entity_value),
-                pb::Group::Types => event.r#type.clone(),
-                _ => newest.producer.clone(),
-            };
-            let mut row = vec![
-                json!(name),
-                json!(group.events),
-                json!(utc_from_ms(newest.time_ms)),
-                json!(newest.severity()),
-                json!(newest.title()),
-                json!(event.tenant),
-                json!(newest.signed.id().to_string()),
-            ];
-            let mut names = Names::new(store.as_ref());
-            row.iter_mut().try_for_each(|cell| names.restore(&event.tenant, cell))?;
-            rows.push(row);
+        let mut counts = client.count_events(request).await?;
+        let claimed = counts.as_of.take();
+        cover(&mut counts.as_of, claimed);
+        verify(&mut client, &Vec::from_iter(counts.groups.iter().filter_map(|group| group.newest.clone())))
+            .await?;
+
+        let mut names = Names::new(store.as_ref());
+        let mut page = Vec::new();
+        for group in &counts.groups {
+            let mut entry = json!(group);
+            let mut cells = row(group, by);
+            if let Some(event) = group.newest.as_ref().and_then(|item| item.event.as_ref()) {
+                cells
+                    .iter_mut()
+                    .chain([&mut entry])
+                    .try_for_each(|value| names.restore(&event.tenant, value))?;
+            }
+            page.push((entry, cells));
         }
-        let headline = format!("the top {} in {}", plural(rows.len(), noun), plural(events, "event"));
-        let answer = Answer::new(if rows.is_empty() { "no event matches".into() } else { headline })
-            .json_field("events", events)
+
+        let headline = format!("the top {} in {}", plural(page.len(), noun), plural(counts.events, "event"));
+        let answer = Answer::new(if page.is_empty() { "no event matches".into() } else { headline })
             .field("proven", "the last event of each row; the counts are the node's word");
-        let answer = with_kind(answer, &filter.kind, rows.len());
+        let answer = with_completeness(
+            with_kind(answer, &filter.kind, page.len()),
+            client.name(),
+            counts.as_of.as_ref(),
+        );
         let shown = [noun, "events", "last event", "its severity", "its title"];
-        let table = Table::new("groups", &shown, &["tenant", "event"], rows);
-        Ok(with_completeness(answer, client.name(), searched).list(table))
+        let mut table = Table::new("groups", &shown, &["tenant", "event"], Vec::new());
+        table.add_page(page, Format::Table)?;
+        Ok(answer.list(table).of(&counts))
     })
+}
+
+/// The name comes from the proven event, because the key is only the node's word.
+fn row(group: &pb::Counted, by: pb::Group) -> Vec<Value> {
+    let Some(item @ pb::Item { event: Some(event), .. }) = &group.newest else {
+        return vec![json!(format!("(unproven) {}", group.key)), json!(group.events)];
+    };
+    let name = match by {
+        pb::Group::Subjects => subject(event),
+        pb::Group::Types => event.r#type.clone(),
+        _ => item.producer_name().into(),
+    };
+    let severity = (event.severity_id != 0).then(|| severity_name(event.severity_id));
+    vec![
+        json!(name),
+        json!(group.events),
+        json!(item.time),
+        json!(severity),
+        json!(title(event)),
+        json!(event.tenant),
+        json!(event.id),
+    ]
 }

@@ -187,10 +187,10 @@ fn pruned_below(oldest: u64) -> SourceError {
 /// Changes the oldest height in a status. Other replies pass unchanged.
 fn claim_oldest(oldest: u64) -> impl Fn(&mut Vec<u8>) + Send + Sync + 'static {
     move |bytes: &mut Vec<u8>| {
-        if let Ok(status) = pb::StatusReply::decode(bytes.as_slice())
-            && status.newest.is_some()
+        if let Ok(status) = pb::Status::decode(bytes.as_slice())
+            && status.proof.is_some()
         {
-            *bytes = pb::StatusReply { oldest_items: oldest, ..status }.encode_to_vec();
+            *bytes = pb::Status { oldest_items: oldest, ..status }.encode_to_vec();
         }
     }
 }

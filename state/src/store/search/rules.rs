@@ -1,9 +1,9 @@
 //! The columns of [`Table::Rules`]. The index of a row is the number of the change in its block, and its tenant is that
 //! of the rule's scope, or `*`.
 
-use cybermesh_executor::history::{ChangeKind, ChangedRule, Person};
-use cybermesh_executor::rows::{Held, RuleAction, decode, keys};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::history::{ChangeKind, ChangedRule, Person};
+use cybermesh_model::rows::{Held, RuleAction, decode, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::{Text, encode_canonical};
 use cybermesh_proto::{Digest, ItemId};

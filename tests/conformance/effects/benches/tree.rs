@@ -6,9 +6,9 @@
 use cybermesh_effects::clock::measured;
 use cybermesh_executor::applied::Writes;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_executor::secret::Secret;
 use cybermesh_executor::tree::{TreeView as _, prove};
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::{Digest, Height};
 
 /// The number of blocks measured for each line. The fastest block is reported.

@@ -1,7 +1,7 @@
 //! Test accounts, whose keys are random bytes of the correct length.
 
-use cybermesh_executor::rows::ProducerId;
 use cybermesh_fixtures::fake::key_list;
+use cybermesh_model::rows::ProducerId;
 use cybermesh_proto::Kid;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};

@@ -1,7 +1,7 @@
 //! The attacks of a [random scenario](crate::scenario), and the operators' answers to the rules that follow.
 
-use cybermesh_executor::rows::{Proposal, RuleRow, Space, decode};
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::rows::{Proposal, RuleRow, Space, decode};
 use cybermesh_proto::Kid;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 

@@ -2,13 +2,13 @@
 
 use cybermesh_executor::applied::{Applied, OutboundBody, OutboundRow};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::policy::PolicyId;
-use cybermesh_executor::rows::{Policies, Row, Space, keys, read};
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::{AcceptAll, key_list, validators};
+use cybermesh_model::chain::Chain;
+use cybermesh_model::policy::PolicyId;
+use cybermesh_model::rows::{Policies, Row, Space, keys, read};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Header, IndexSet, Item};
 use cybermesh_proto::genesis::{
     AdministratorSet, Genesis, Limits, Protected, TopicPartitions, TrustedGenesis,

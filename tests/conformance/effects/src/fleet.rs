@@ -1,10 +1,10 @@
 //! The tickets and agents of a [random scenario](crate::scenario). Agents enrol, acknowledge, fall silent and are
 //! removed, and some of their events are hostile.
 
-use cybermesh_executor::rows::{AgentRow, keys};
 use cybermesh_fixtures::agents::{enforcement, issue_ticket, remove_agent, withdraw_ticket};
 use cybermesh_fixtures::fake::key_list;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::rows::{AgentRow, keys};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

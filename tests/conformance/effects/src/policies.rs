@@ -1,7 +1,7 @@
 //! Sets the policies of a test chain from the text of their files.
 
-use cybermesh_executor::policy::Policy;
-use cybermesh_executor::rows::Mode;
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::Mode;
 use cybermesh_proto::Code;
 
 use crate::chain::TestChain;

@@ -1,8 +1,8 @@
 //! The policies of the benchmarks, each with the events that make it work hardest.
 
-use cybermesh_executor::condition::{Condition, Likeness, Node, NumberField, Operand, Order, TextField};
-use cybermesh_executor::policy::{Action, Policy, PolicyId, PolicyRule, RULES_MAX, Trigger};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::condition::{Condition, Likeness, Node, NumberField, Operand, Order, TextField};
+use cybermesh_model::policy::{Action, Policy, PolicyId, PolicyRule, RULES_MAX, Trigger};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::limits::LABELS_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, Label};
 use cybermesh_proto::wire::Text;

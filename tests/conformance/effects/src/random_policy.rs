@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::policy::Policy;
-use cybermesh_executor::rows::Mode;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::Mode;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::encode_canonical;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{PrincipalRow, RoleRow, Space, keys};
 use cybermesh_fixtures::readers::{encryption, periods, set_reader};
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{PrincipalRow, RoleRow, Space, keys};
 use cybermesh_proto::access::{FirstPrincipal, Grant, Permission};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::{Genesis, Role};

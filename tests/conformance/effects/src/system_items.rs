@@ -2,13 +2,13 @@
 
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
-use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::policy::Policy;
-use cybermesh_executor::rows::Mode;
-use cybermesh_executor::view::ViewError;
 use cybermesh_fixtures::fake::AcceptAll;
+use cybermesh_model::chain::Chain;
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::Mode;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::VoteStatement;
 use cybermesh_proto::consensus::{

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::genesis::first_rows;
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{
+use cybermesh_executor::window::SPAN;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{
     CHUNK_SEQS, Chunk, Conduct, Mode, Origin, PrincipalRow, ProducerId, RightsRevision, RoleRow, RuleAction,
     RuleRow, Space, Stream, decode, keys,
 };
-use cybermesh_executor::score::{ReviewStatus, ScoreRow};
-use cybermesh_executor::view::Writes;
-use cybermesh_executor::window::SPAN;
+use cybermesh_model::score::{ReviewStatus, ScoreRow};
+use cybermesh_model::view::Writes;
 use cybermesh_proto::access::{FirstPrincipal, Grant};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::consensus::{Item, LogReport};

@@ -8,7 +8,7 @@ use cybermesh_effects::system_items::{
 };
 use cybermesh_effects::{Setup, TestChain, codes, genesis};
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::rows::{
+use cybermesh_model::rows::{
     PrincipalRow, Reported, RightsRevision, RoleRow, Space, effective_permissions, keys,
 };
 use cybermesh_proto::access::{FIRST_ROLES, FirstPrincipal, Grant, Permission, Permissions, ROLES_MAX};

@@ -2,9 +2,9 @@
 
 use cybermesh_effects::agents::signed_by;
 use cybermesh_effects::fleet::failure;
-use cybermesh_executor::coverage::{Coverage, SubjectRules};
-use cybermesh_executor::rows::STEPS_MAX;
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::coverage::{Coverage, SubjectRules};
+use cybermesh_model::rows::STEPS_MAX;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::message::Enforcement;
 use cybermesh_proto::wire::List;

@@ -3,9 +3,9 @@
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::{Conduct, Origin, RuleAction, RuleRow, keys};
-use cybermesh_executor::score::{CONTRIBUTIONS_MAX, ScoreRow};
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::rows::{Conduct, Origin, RuleAction, RuleRow, keys};
+use cybermesh_model::score::{CONTRIBUTIONS_MAX, ScoreRow};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};

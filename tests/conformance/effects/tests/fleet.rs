@@ -3,10 +3,10 @@
 use cybermesh_effects::agents::signed_by;
 use cybermesh_effects::codes;
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::{AgentRow, keys};
 use cybermesh_fixtures::agents::{enforcement, issue_ticket};
 use cybermesh_fixtures::fake::key_list;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::{AgentRow, keys};
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::Item;

@@ -9,11 +9,11 @@ use cybermesh_effects::items::{bundle, event, signed, signed_with, with_payload}
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{chain_of, decide};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::{ProducerId, Stream, keys};
-use cybermesh_executor::score::ScoreRow;
-use cybermesh_executor::subject::Subject;
 use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
+use cybermesh_model::rows::{ProducerId, Stream, keys};
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::Item;

@@ -7,9 +7,9 @@ use cybermesh_effects::system_items::{
     administrators, amend, parameters, register, renew, revoke, validators,
 };
 use cybermesh_effects::{Account, Setup, TestChain};
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{Conduct, KeyRow, SeenTransaction, Space, keys};
 use cybermesh_fixtures::fake::{key_list, validator};
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{Conduct, KeyRow, SeenTransaction, Space, keys};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyList};

@@ -1,9 +1,9 @@
 //! Tests the notes about changed rules, and the people that they name.
 
 use cybermesh_effects::items::{id, with_verdict};
-use cybermesh_executor::history::ChangedRule;
-use cybermesh_executor::rows::RuleAction::{Allow, Deny};
-use cybermesh_executor::rows::{Mode, Origin};
+use cybermesh_model::history::ChangedRule;
+use cybermesh_model::rows::RuleAction::{Allow, Deny};
+use cybermesh_model::rows::{Mode, Origin};
 use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::event::v1::Event;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use cybermesh_effects::codes;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::rows::{
+use cybermesh_model::rows::{
     Origin, Proposal, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, decode, keys,
 };
-use cybermesh_executor::score::ScoreRow;
+use cybermesh_model::score::ScoreRow;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::scope::tenant_of;

@@ -35,8 +35,8 @@ mod whatif;
 mod years;
 
 use cybermesh_executor::applied::Applied;
-use cybermesh_executor::rows::Space;
-use cybermesh_executor::view::Writes;
+use cybermesh_model::rows::Space;
+use cybermesh_model::view::Writes;
 
 /// Returns the writes of a block without the secret, which every item changes.
 fn effects_of(applied: &Applied) -> Writes {

@@ -6,9 +6,9 @@ use cybermesh_effects::system_items::{chain_of, decide, parameters, two_votes, v
 use cybermesh_effects::{Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::rows::{EpochRow, Space, ValidatorQuarantine, keys};
-use cybermesh_executor::view::View as _;
 use cybermesh_fixtures::fake::{AcceptAll, validator};
+use cybermesh_model::rows::{EpochRow, Space, ValidatorQuarantine, keys};
+use cybermesh_model::view::View as _;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Item, ValidatorSet};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

@@ -3,8 +3,8 @@
 use cybermesh_effects::items::{id, with_verdict};
 use cybermesh_effects::system_items::set_groups;
 use cybermesh_executor::applied::OutboundBody;
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::{Held, Mode, Origin, RuleAction};
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::{Held, Mode, Origin, RuleAction};
 use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::control::v1::{DeadLetter, PolicyRule};
 use cybermesh_proto::message::pb::event::v1::Event;

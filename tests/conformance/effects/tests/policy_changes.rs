@@ -2,11 +2,11 @@
 
 use cybermesh_effects::items::governance;
 use cybermesh_effects::policy_load::{for_worst, worst};
-use cybermesh_executor::condition::{Condition, FlagField, Likeness, Node, Operand, TextField};
-use cybermesh_executor::policy::{Policy, check_totals};
-use cybermesh_executor::rows::{Held, Mode, Origin, Policies, Review, Revision, Space, keys};
-use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::{part, prove};
+use cybermesh_model::condition::{Condition, FlagField, Likeness, Node, Operand, TextField};
+use cybermesh_model::policy::{Policy, check_totals};
+use cybermesh_model::rows::{Held, Mode, Origin, Policies, Review, Revision, Space, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::limits::{ADMINISTRATORS_MAX, GOVERNANCE_BYTES_MAX, POLICY_BYTES_MAX, VALUE_BYTES_MAX};

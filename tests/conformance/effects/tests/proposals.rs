@@ -2,10 +2,10 @@
 
 use cybermesh_effects::items::{id, with_rule_request, with_verdict};
 use cybermesh_effects::system_items::revoke;
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::RuleAction::{Allow, Deny, Quarantine, Suspend};
-use cybermesh_executor::rows::{Held, Mode, Origin, Proposal, Space, keys};
-use cybermesh_executor::score::ScoreRow;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::RuleAction::{Allow, Deny, Quarantine, Suspend};
+use cybermesh_model::rows::{Held, Mode, Origin, Proposal, Space, keys};
+use cybermesh_model::score::ScoreRow;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::message::pb::control::v1::PolicyRule;

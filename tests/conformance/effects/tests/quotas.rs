@@ -1,8 +1,8 @@
 //! Tests how the chain counts the usage of quotas.
 
 use cybermesh_effects::system_items::set_groups;
-use cybermesh_executor::in_force::InForce;
-use cybermesh_executor::rows::{Meter, Mode, Space, Usage};
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::rows::{Meter, Mode, Space, Usage};
 use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::event::v1::Event;
 

@@ -1,9 +1,9 @@
 //! Tests the transaction about readers, and the event that records an erasure.
 
 use cybermesh_effects::items::governance;
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_fixtures::readers::{periods, set_reader};
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::event_type::PERSON_ERASE;

@@ -5,9 +5,9 @@ use cybermesh_effects::items::{event, governance, id, signed, with_rule_request,
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{amend, chain_of, parameters, revoke};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::{Redriven, RuleRow, Space, Stream, keys};
-use cybermesh_executor::score::ScoreRow;
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::rows::{Redriven, RuleRow, Space, Stream, keys};
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::genesis::Role;

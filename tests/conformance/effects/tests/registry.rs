@@ -8,9 +8,9 @@ use cybermesh_effects::system_items::{administrators, amend, chain_of, parameter
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{ActiveKey, active_key_at};
-use cybermesh_executor::rows::{Administrators, KeyRow, Space, keys};
 use cybermesh_fixtures::fake::key_list;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::rows::{Administrators, KeyRow, Space, keys};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Kid};
 

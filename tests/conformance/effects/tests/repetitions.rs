@@ -3,7 +3,7 @@
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::Space;
+use cybermesh_model::rows::Space;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
 

@@ -2,10 +2,10 @@
 
 use cybermesh_effects::codes;
 use cybermesh_effects::items::{signed, with_rule_request};
-use cybermesh_executor::rows::{RuleCounts, SCOPES_MAX, ScopeRow, Space, decode, keys};
-use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::{TreeView as _, prove_entry};
-use cybermesh_executor::winner::{matches, ranked};
+use cybermesh_model::rows::{RuleCounts, SCOPES_MAX, ScopeRow, Space, decode, keys};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::winner::{matches, ranked};
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;

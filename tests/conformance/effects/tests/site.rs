@@ -7,13 +7,13 @@ use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::parameters;
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain, codes};
 use cybermesh_executor::applied::{Applied, OutboundBody};
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::policy::{Policy, PolicyId};
-use cybermesh_executor::rows::{
+use cybermesh_model::chain::Topic;
+use cybermesh_model::policy::{Policy, PolicyId};
+use cybermesh_model::rows::{
     Activity, Held, Mode, Policies, Proposal, Row, RuleAction, RuleCounts, RuleRow, Space, decode, keys,
 };
-use cybermesh_executor::score::ScoreRow;
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::score::ScoreRow;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;

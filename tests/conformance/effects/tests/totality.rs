@@ -7,10 +7,8 @@ use cybermesh_effects::items::{event, signed};
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::log_report;
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::rows::{
-    Activity, Mode, Origin, Proposal, Revision, Row, RuleRow, Space, Usage, decode,
-};
-use cybermesh_executor::score::ScoreRow;
+use cybermesh_model::rows::{Activity, Mode, Origin, Proposal, Revision, Row, RuleRow, Space, Usage, decode};
+use cybermesh_model::score::ScoreRow;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
@@ -55,9 +53,8 @@ fn panicking_event_is_rolled_back_and_consumes_its_seq() {
     let without = Event { r#type: "Anomaly.Found.v1".into(), ..without };
     healthy.batches(NOW, vec![vec![normal(1), signed(&det, &without), normal(3)]]);
     let subject = |fixture: &TestChain| {
-        let name = cybermesh_executor::subject::Subject::parse("user", "mallory").unwrap();
-        fixture
-            .row::<cybermesh_executor::score::ScoreRow>(&cybermesh_executor::rows::keys::score("acme", &name))
+        let name = cybermesh_model::subject::Subject::parse("user", "mallory").unwrap();
+        fixture.row::<cybermesh_model::score::ScoreRow>(&cybermesh_model::rows::keys::score("acme", &name))
     };
     assert_eq!(subject(&faulty), subject(&healthy));
     let again =
@@ -91,9 +88,9 @@ fn run_with_savepoints_has_the_effects_of_the_run_without() {
         items.push(signed(&det, &last));
         let applied = with_planted_panics(|| fixture.batches(scenario.now_ms, vec![items]));
         let scores = |applied: &cybermesh_executor::applied::Applied| {
-            let space = Some(cybermesh_executor::rows::Space::Subjects);
+            let space = Some(cybermesh_model::rows::Space::Subjects);
             let writes =
-                applied.writes.iter().filter(|(key, _)| cybermesh_executor::rows::Space::of(key) == space);
+                applied.writes.iter().filter(|(key, _)| cybermesh_model::rows::Space::of(key) == space);
             writes.cloned().collect::<Vec<_>>()
         };
         if codes(&applied).last() == Some(&Code::ExecutorFault) {

@@ -7,9 +7,10 @@ use cybermesh_effects::system_items::{decide, range_report, upgrade, validators}
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::outlook;
-use cybermesh_executor::rows::{self, EpochRow, Reported, Space, keys};
-use cybermesh_executor::{log_report, policy, reachability, redrive, score, window};
+use cybermesh_executor::{log_report, reachability, window};
 use cybermesh_fixtures::fake::{AcceptAll, validator};
+use cybermesh_model::rows::{self, EpochRow, Reported, Space, keys};
+use cybermesh_model::{policy, redrive, score};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::planted::{Fault, plant};

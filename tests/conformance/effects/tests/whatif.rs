@@ -7,11 +7,11 @@ use cybermesh_effects::items::{event, governance, id, signed, with_rule_request,
 use cybermesh_effects::proofs::{History, signed as signed_redrive};
 use cybermesh_effects::system_items::{amend, parameters, revoke};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::policy::Policy;
-use cybermesh_executor::rows::{Mode, Policies, Proposal, Space, Tenant, decode, keys};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::{Mode, Policies, Proposal, Space, Tenant, decode, keys};
 use cybermesh_policy::whatif::{Limits, Present, WhatIf, WhatIfError};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;

@@ -32,7 +32,7 @@ pub async fn recreate(plan: &Plan, singly: usize) -> Result<Vec<(&'static str, S
         producers.write_and_wait(cluster, &mut control, RECORDS).await?;
         govern(cluster, &["gov", "propose", "change-validators", "--remove", &cluster.name(0)]).await?;
         let has_changed =
-            async |cluster: &TestCluster| cluster.all(|status: pb::StatusReply| status.epoch == 1).await;
+            async |cluster: &TestCluster| cluster.all(|status: pb::Status| status.epoch == 1).await;
         cluster.retire(1)?;
         cluster.until("the next epoch begins", has_changed).await?;
         producers.write_and_wait(cluster, &mut control, RECORDS).await?;

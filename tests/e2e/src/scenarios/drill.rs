@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use cybermesh_executor::rows::{Space, decode, keys};
-use cybermesh_executor::score::ScoreRow;
 use cybermesh_keys::Fast;
+use cybermesh_model::rows::{Space, decode, keys};
+use cybermesh_model::score::ScoreRow;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, ItemId};

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 
 use cybermesh::produce::Producer;
 use cybermesh_client::{HeightSource, Source as _, read_row};
-use cybermesh_executor::rows::{Held, Proposal, Space, keys};
+use cybermesh_model::rows::{Held, Proposal, Space, keys};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::message::pb::control::v1::PolicyRule;
@@ -298,7 +298,7 @@ impl Site<'_> {
                 let leaves = height.leaves.iter().filter(|leaf| leaf.topic == "control.policy.v1");
                 for leaf in leaves.filter(|_| height.decision.height.get() <= last) {
                     let record = PolicyRule::decode(leaf.value.as_slice()).map_err(violation)?;
-                    rules.push(json!(cybermesh_api::json::rule(record)));
+                    rules.push(json!(cybermesh_api::pb::Rule::from(record)));
                 }
             }
         }

@@ -45,7 +45,7 @@ async fn scenario(cluster: &mut TestCluster, await_links: bool) -> Result<u64, T
     }
     check_excluded(cluster, &mut producer, end, "after its removal").await?;
     if await_links {
-        let is_alone = |status: pb::StatusReply| status.linked.is_empty();
+        let is_alone = |status: pb::Status| status.linked.is_empty();
         let condition = async |cluster: &TestCluster| cluster.status(REMOVED).await.is_some_and(is_alone);
         cluster.until("the removed node has no links", condition).await?;
     }
@@ -63,7 +63,7 @@ async fn scenario(cluster: &mut TestCluster, await_links: bool) -> Result<u64, T
 }
 
 async fn await_remaining_nodes(cluster: &mut TestCluster) -> Result<(), TestError> {
-    let works = |status: pb::StatusReply| status.state() == pb::NodeState::Ready && status.epoch == 1;
+    let works = |status: pb::Status| status.state() == pb::NodeState::Ready && status.epoch == 1;
     for index in 0..REMOVED {
         let condition = async |cluster: &TestCluster| cluster.status(index).await.is_some_and(works);
         cluster.until("the remaining nodes are ready in epoch 1", condition).await?;

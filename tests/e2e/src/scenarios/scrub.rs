@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use cybermesh_executor::rows::Space;
+use cybermesh_model::rows::Space;
 use cybermesh_server::home::Home;
 use cybermesh_state::{Store, fixtures};
 use cybermesh_support::size;

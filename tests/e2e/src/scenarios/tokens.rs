@@ -49,7 +49,7 @@ async fn scenario(cluster: &mut TestCluster, plan: &Plan) -> Result<Vec<String>,
 
     second.unplug();
     await_reason(cluster, 1, "the token is absent").await?;
-    let stalled = |status: pb::StatusReply| status.state() == pb::NodeState::Waiting;
+    let stalled = |status: pb::Status| status.state() == pb::NodeState::Waiting;
     cluster.until("no node is ready", async |cluster| cluster.all(stalled).await).await?;
     first.plug_in();
     second.plug_in();

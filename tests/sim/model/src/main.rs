@@ -1,17 +1,17 @@
-//! `cybermesh-model` checks bounded models, and prints a table of results with counterexamples.
+//! `cybermesh-checker` checks bounded models, and prints a table of results with counterexamples.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::process::ExitCode;
 
 use clap::Parser;
-use cybermesh_model::run::{Outcome, explore};
-use cybermesh_model::setting::Expected;
-use cybermesh_model::worlds;
+use cybermesh_checker::run::{Outcome, explore};
+use cybermesh_checker::setting::Expected;
+use cybermesh_checker::worlds;
 
 /// Explores every schedule of bounded models of the consensus core.
 #[derive(Parser)]
-#[command(name = "cybermesh-model", version)]
+#[command(name = "cybermesh-checker", version)]
 struct Arguments {
     /// Explore more views and validators, which takes about eight minutes.
     #[arg(long)]

@@ -6,15 +6,15 @@ use std::collections::HashSet;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 
-use cybermesh_model::blocks::BlockNo;
-use cybermesh_model::keys::short;
-use cybermesh_model::local::{Local, Sent};
-use cybermesh_model::model::{State, World};
-use cybermesh_model::pool::Pool;
-use cybermesh_model::run::explore;
-use cybermesh_model::setting::{Search, Setting, States};
-use cybermesh_model::steps::{Step, turn_of};
-use cybermesh_model::worlds;
+use cybermesh_checker::blocks::BlockNo;
+use cybermesh_checker::keys::short;
+use cybermesh_checker::local::{Local, Sent};
+use cybermesh_checker::model::{State, World};
+use cybermesh_checker::pool::Pool;
+use cybermesh_checker::run::explore;
+use cybermesh_checker::setting::{Search, Setting, States};
+use cybermesh_checker::steps::{Step, turn_of};
+use cybermesh_checker::worlds;
 use stateright::{Checker, Model, Property};
 
 #[test]

@@ -8,7 +8,7 @@ use cybermesh_executor::applied::Writes;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::TreeUpdate;
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::snapshot::TiledLog;
 use cybermesh_proto::{DecisionHash, Digest, Height};

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use cybermesh_executor::administrators_at;
 use cybermesh_executor::registry::{active_key_at, end_of};
-use cybermesh_executor::view::ViewError;
 use cybermesh_mempool::{
     CheckError, CheckedBatch, Checker, KnownKey, PastCommittee, Registry, Rules, Unreadable,
 };
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::consensus::{Batch, Committee};
 use cybermesh_proto::genesis::AdministratorSet;
 use cybermesh_proto::keys::SignatureCheck;

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use cybermesh_executor::block::outlook;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::{TreeView as _, part};
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::{Decision, DecisionCertificate};
 use cybermesh_proto::keys::SignatureCheck;

@@ -1,6 +1,6 @@
 //! A node's part in an upgrade: it reports its range, and waits for a newer program if it is too old.
 
-use cybermesh_executor::rows::{Reported, Space, keys, read};
+use cybermesh_model::rows::{Reported, Space, keys, read};
 use cybermesh_proto::consensus::{Decision, ItemKind, LogReportStatement, LogState};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Count, Digest};

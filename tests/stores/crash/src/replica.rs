@@ -9,12 +9,12 @@ use std::sync::OnceLock;
 
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::chain::Chain;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_fixtures::fake::{self, AcceptAll};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_fixtures::{cluster, events};
 use cybermesh_keys::Signer as _;
+use cybermesh_model::chain::Chain;
 use cybermesh_proto::consensus::{
     Batch, BatchHeader, BatchRef, Block, Decision, DecisionCertificate, Header, ItemKind, Proposal, Qc,
     QuorumSignatures,

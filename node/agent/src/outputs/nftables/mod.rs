@@ -10,7 +10,7 @@ mod script;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use cybermesh_executor::subject::Net;
+use cybermesh_model::subject::Net;
 use prometheus::IntCounter;
 
 pub(super) use self::kernel::{Kernel, Nft};

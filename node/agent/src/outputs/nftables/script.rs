@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
-use cybermesh_executor::subject::Net;
+use cybermesh_model::subject::Net;
 
 use crate::effective::{Change, MAPPED};
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use cybermesh_api::pb;
 use cybermesh_engine::EngineHandle;
-use cybermesh_executor::rows::{Key, Space, keys};
 use cybermesh_executor::tree::{TreeView as _, prove_entry};
+use cybermesh_model::rows::{Key, Space, keys};
 use cybermesh_proto::Height;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_state::store::Version;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cybermesh_executor::applied::OutboundBody;
-use cybermesh_executor::chain::Topic;
-use cybermesh_executor::rows::{Key, keys};
+use cybermesh_model::chain::Topic;
+use cybermesh_model::rows::{Key, keys};
 use cybermesh_proto::Height;
 use cybermesh_proto::message::pb::control::v1::{AgentRecord, Leaf, PolicyRule};
 use cybermesh_proto::state_proof::subtree_of;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use cybermesh_api::pb;
-use cybermesh_executor::rows::Key;
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_executor::view::ViewError;
+use cybermesh_model::rows::Key;
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
 use cybermesh_proto::state_proof::{key_hash, value_hash};
 use cybermesh_state::store::Version;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use cybermesh_api::{pb, status};
-use cybermesh_executor::parameters::Parameters;
-use cybermesh_executor::rows::{AgentRow, Key, Space, TicketRow, keys, read};
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{AgentRow, Key, Space, TicketRow, keys, read};
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::scope::{is_agent_path, tenant_of};
 use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};

@@ -12,7 +12,7 @@ use axum::extract::{Extension, Path, Query, State};
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use cybermesh_api::pb;
-use cybermesh_executor::rows::{Peer, Space, decode, keys};
+use cybermesh_model::rows::{Peer, Space, decode, keys};
 use cybermesh_proto::Height;
 use cybermesh_proto::state_proof::scope_of;
 use cybermesh_service::problem::Problem;
@@ -23,8 +23,8 @@ use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
+use super::bodies::base64;
 use super::stream::EventStream;
-use super::views::{self, Proof, base64};
 use crate::access::Rights;
 use crate::api::agents::{Encoded, Format, Mode, PAGE_BYTES, Page, Piece, Reader};
 use crate::api::budget::Account;
@@ -36,7 +36,7 @@ struct AgentState {
     /// The path of the agent.
     id: String,
     height: u64,
-    decision: Proof,
+    decision: pb::Proven,
     /// `healthy`, `stale` or `unreachable`, without proof.
     reachability: String,
     /// The rules of `*` and of each prefix of the path, widest first.
@@ -147,7 +147,7 @@ fn update_of(part: &Encoded) -> pb::SubtreeUpdate {
 fn decision_json(part: &Encoded) -> &str {
     part.json.get_or_init(|| {
         match pb::AgentUpdate::decode(part.protobuf.as_slice()).unwrap_or_default().part {
-            Some(pb::agent_update::Part::Decision(proven)) => json!(views::proof(&proven)).to_string(),
+            Some(pb::agent_update::Part::Decision(proven)) => json!(proven).to_string(),
             _ => "null".into(),
         }
     })

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
-use super::views::Json;
+use super::bodies::Json;
 use crate::access::Rights;
 use crate::api::reads::{ClientView, Cost};
 use crate::api::service;

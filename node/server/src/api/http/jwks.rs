@@ -6,8 +6,8 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Extension, Query, State};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use cybermesh_executor::rows::{KeyListRow, KeyRow, Space, decode, keys, read};
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_model::rows::{KeyListRow, KeyRow, Space, decode, keys, read};
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyList};
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
-use super::views::Json;
+use super::bodies::Json;
 use crate::access::Rights;
 use crate::api::reads::{ClientView, Cost};
 

@@ -1,7 +1,7 @@
 //! The HTTP API: JSON versions of the gRPC calls, and live streams as server-sent events.
 //!
 //! **Guarantees.** A response about decided data refers to one certified height and names it. The response
-//! carries the canonical bytes in base64 beside the readable fields, and clients verify those bytes. Each
+//! carries its proof on request, in base64, and clients verify those bytes. Each
 //! refusal is a problem document (RFC 9457) with a stable code. A client can resume an interrupted stream
 //! without gaps or duplicates.
 //!
@@ -16,23 +16,16 @@
 
 mod agents;
 mod audit;
+mod bodies;
 mod chain;
 mod enrol;
 mod events;
-mod feed;
 mod health;
 mod jwks;
-mod lists;
 mod openapi;
-mod policies;
-mod producers;
-mod rule_history;
-mod search;
+mod query;
 mod server;
-mod state;
 mod stream;
-mod validators;
-mod views;
 
 use std::sync::{Arc, LazyLock};
 
@@ -45,7 +38,6 @@ use axum::routing::get;
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::problem::Problem;
-use tokio::sync::watch;
 use tokio::time::timeout;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -53,84 +45,51 @@ use utoipa_axum::routes;
 use super::agents::AgentFeed;
 use super::authorize::{Authorizer, authorize};
 use super::metered::{Protocol, meter};
-use super::reads::ReadPool;
-use super::service::PeerList;
+pub use super::query::AnsweringNode;
 use crate::console;
-use crate::health::Monitor;
-use feed::Feed;
 pub use server::{bind, serve};
 
 /// The body limit fits the largest event in base64 plus its JSON wrapper.
 const BODY_MAX: usize = ITEM_BYTES_MAX / 3 * 4 + 1024;
 
-/// The facts about the answering node that its engine does not know.
-pub struct AnsweringNode {
-    /// The name of the node.
-    pub name: String,
-    /// The node's Ed25519 key, which also identifies a validator that joined after the genesis.
-    pub key: Vec<u8>,
-    /// The peers and their links.
-    pub peers: PeerList,
-    /// The node's checks, its history and its view of Kafka.
-    pub monitor: Monitor,
-}
-
-impl AnsweringNode {
-    /// Describes a node that has no network, and whose health is not sampled.
-    #[must_use]
-    pub fn alone(name: &str) -> Self {
-        let monitor = Monitor::new(name, std::path::Path::new("."));
-        Self { name: name.to_owned(), key: Vec::new(), peers: Arc::new(Vec::new), monitor }
-    }
-}
-
 /// The state shared by all handlers.
 pub(super) struct AppState {
-    name: String,
-    key: Vec<u8>,
-    peers: PeerList,
-    monitor: Monitor,
-    reads: Arc<ReadPool>,
-    feed: Feed,
+    queries: super::query::Queries,
     agents: Arc<AgentFeed>,
-    /// A flag that becomes true when the server shuts down.
-    shutdown: watch::Receiver<bool>,
 }
 
-impl AppState {
-    fn new(
-        reads: Arc<ReadPool>,
-        agents: Arc<AgentFeed>,
-        node: AnsweringNode,
-        shutdown: watch::Receiver<bool>,
-    ) -> Self {
-        let AnsweringNode { name, key, peers, monitor } = node;
-        let feed = Feed::new(Arc::clone(&reads));
-        Self { name, key, peers, monitor, reads, feed, agents, shutdown }
+impl std::ops::Deref for AppState {
+    type Target = super::query::Queries;
+
+    fn deref(&self) -> &Self::Target {
+        &self.queries
     }
 }
 
 /// Lists the operations of the API. Each also needs an entry in [`super::needs`].
 fn operations() -> OpenApiRouter<Arc<AppState>> {
     OpenApiRouter::new()
-        .routes(routes!(chain::status))
         .routes(routes!(chain::genesis))
-        .routes(routes!(validators::validators))
-        .routes(routes!(validators::epoch_changes))
+        .routes(routes!(chain::epoch_changes))
         .routes(routes!(chain::decision))
-        .routes(routes!(chain::block))
-        .routes(routes!(lists::rules))
-        .routes(routes!(rule_history::rule_history))
-        .routes(routes!(rule_history::top_blocks))
-        .routes(routes!(lists::subtree))
-        .routes(routes!(state::single_row))
-        .routes(routes!(state::row))
-        .routes(routes!(events::submit_event, search::search_events))
-        .routes(routes!(events::event))
-        .routes(routes!(search::case_timeline))
-        .routes(routes!(search::top_events))
-        .routes(routes!(producers::producers))
-        .routes(routes!(policies::policies))
+        .routes(routes!(chain::subtree))
+        .routes(routes!(query::get_subject))
+        .routes(routes!(query::list_rules))
+        .routes(routes!(query::list_pending_rules))
+        .routes(routes!(query::list_rule_changes))
+        .routes(routes!(query::list_policies))
+        .routes(routes!(query::get_event))
+        .routes(routes!(query::count_events))
+        .routes(routes!(query::list_detectors))
+        .routes(routes!(query::list_agents))
+        .routes(routes!(query::list_validators))
+        .routes(routes!(query::get_height))
+        .routes(routes!(query::get_row))
+        .routes(routes!(query::get_status))
+        .routes(routes!(query::single_row))
+        .routes(routes!(query::case_timeline))
+        .routes(routes!(query::count_blocks))
+        .routes(routes!(events::submit_event, query::list_events))
         .routes(routes!(audit::identity))
         .routes(routes!(audit::audit_lines))
         .routes(routes!(health::health))

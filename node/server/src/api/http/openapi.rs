@@ -1,6 +1,7 @@
 //! Completes the generated OpenAPI document with the parts that all operations share.
 
-use cybermesh_api::json::types::{ProblemDocument, Record};
+use cybermesh_api::pb::Record;
+use cybermesh_api::status::ProblemDocument;
 use serde_json::json;
 use utoipa::OpenApi;
 
@@ -12,7 +13,7 @@ const DESCRIPTION: &str = "The HTTP API of a node. An answer about decided data 
 #[derive(OpenApi)]
 #[openapi(
     info(title = "CyberMesh node", version = "1", description = DESCRIPTION),
-    components(schemas(ProblemDocument, Record))
+    components(schemas(ProblemDocument, Record, cybermesh_answers::Timestamp))
 )]
 struct Shared;
 

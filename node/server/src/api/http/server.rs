@@ -18,6 +18,7 @@ use crate::api::authorize::Authorizer;
 use crate::api::items::WAIT_MS_MAX;
 use crate::api::listener::{Listener, Shared, bind_service};
 use crate::api::metered::Protocol;
+use crate::api::query::Queries;
 use crate::api::reads::ReadPool;
 use crate::api::slots::ServiceLimits;
 
@@ -53,7 +54,7 @@ pub async fn serve(
         Authorizer { protocol: Protocol::Http, access: listener.access().clone(), table: Arc::clone(&table) };
     let agents = listener.agent_feed(&engine);
     let reads = Arc::new(ReadPool::new(engine, listener.searches(), fatal_error));
-    let app = Arc::new(AppState::new(reads, agents, node, shutdown));
+    let app = Arc::new(AppState { queries: Queries::new(node, reads, Protocol::Http, shutdown), agents });
     let router = routes(app, authorizer);
     let connections = listener.accept(table).filter_map(|connection| {
         let connection = connection.ok()?;

@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
+use cybermesh_answers::{Timestamp, argument, ms, parse_scope, parse_subject};
 use cybermesh_api::pb;
-use cybermesh_executor::rows::{KeyRow, Space, decode, keys};
-use cybermesh_executor::subject::Subject;
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_model::rows::{KeyRow, Space, decode, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
-use cybermesh_service::time::utc_from_ms;
 use cybermesh_state::ItemPosition;
 use cybermesh_state::search::{Condition, Query, Table, events};
 
@@ -24,21 +24,9 @@ const SEVERITY_MAX: u32 = 6;
 const SEVERITY_OTHER: u32 = 99;
 const SEVERITY_LOW: u32 = 2;
 
-pub(in crate::api) fn argument(note: impl Into<String>) -> Refusal {
-    Refusal::new(Code::ApiArgument, note.into())
-}
-
 /// Returns the severity that a filter compares with its minimum.
 pub(in crate::api) const fn severity_rank(severity: u32) -> u32 {
     if severity == SEVERITY_OTHER { SEVERITY_LOW } else { severity }
-}
-
-/// Returns a subject in the canonical form that the index has. An invalid subject is returned unchanged, because a
-/// rejected event can have one.
-pub(in crate::api) fn normalize_subject(kind: &str, value: &str) -> (String, String) {
-    let unchanged = || (kind.to_owned(), value.to_owned());
-    Subject::parse(kind, value)
-        .map_or_else(unchanged, |subject| (subject.kind.as_str().into(), subject.value.as_str().into()))
 }
 
 /// Parses a position of the form `<height>-<index>`.
@@ -47,41 +35,41 @@ pub(in crate::api) fn parse_position(text: &str) -> Option<ItemPosition> {
     Some(ItemPosition { height: Height::new(height.parse().ok()?), index: index.parse().ok()? })
 }
 
-/// Parses the `from` of a request, which is empty for the first page.
+/// Parses the `page_token` of a request, which is empty for the first page.
 pub(in crate::api) fn parse_cursor(from: &str) -> Result<Option<ItemPosition>, Refusal> {
     match parse_position(from) {
         None if !from.is_empty() => {
-            Err(argument("from: expected <height>-<index>, as in `next` of the previous page"))
+            Err(argument("page_token: expected the `next_page_token` of the previous page"))
         }
         position => Ok(position),
     }
 }
 
-/// Returns the `next` of an answer.
+/// Returns the `next_page_token` of an answer.
 pub(in crate::api) fn format_cursor(next: ItemPosition) -> String {
     format!("{}-{}", next.height, next.index)
 }
 
-/// Returns the times of a request, in which an `until_ms` of 0 means now.
-pub(in crate::api) fn times(since_ms: u64, until_ms: u64) -> Result<Range<u64>, Refusal> {
-    match until_ms {
-        0 => Ok(since_ms..u64::MAX),
-        _ if since_ms <= until_ms => Ok(since_ms..until_ms),
-        _ => Err(argument("since is later than until; swap them")),
+/// Returns the times of a filter in ms.
+pub(super) fn times(filter: &pb::Filter) -> Result<Range<u64>, Refusal> {
+    match filter.until {
+        None => Ok(ms(filter.since)..u64::MAX),
+        until if filter.since <= until => Ok(ms(filter.since)..ms(until)),
+        _ => Err(argument("since: the time is later than `until`; swap them")),
     }
 }
 
 /// Names a filter for the audit log. The times come first, because the log cuts off the end of a long text.
 pub(super) fn describe(filter: &pb::Filter) -> String {
-    let time = |ms: u64| if ms == 0 { String::new() } else { utc_from_ms(ms) };
+    let time = |time: Option<Timestamp>| time.map(|time| time.to_string()).unwrap_or_default();
     let labels = filter.labels.iter().map(|label| {
         let (name, value) = label.split_once('=').unwrap_or(("", label));
         format!("{name}={}", nameless(value))
     });
     let fields = [
-        ("since", time(filter.since_ms)),
-        ("until", time(filter.until_ms)),
-        ("subject", format!("{} {}", filter.kind, nameless(&filter.value)).trim().to_owned()),
+        ("since", time(filter.since)),
+        ("until", time(filter.until)),
+        ("subject", format!("{} {}", filter.kind, nameless(&filter.subject)).trim().to_owned()),
         ("case", filter.correlation_id.clone()),
         ("producer", filter.producers.join(",")),
         ("type", filter.types.join(",")),
@@ -96,7 +84,7 @@ pub(super) fn describe(filter: &pb::Filter) -> String {
 
 impl ClientView {
     /// Returns the query for the events that match a filter and that the client may read.
-    pub(super) fn query_of_events(&self, filter: &pb::Filter) -> Result<Query, ReadError> {
+    pub(in crate::api) fn query_of_events(&self, filter: &pb::Filter) -> Result<Query, ReadError> {
         let tenants = self.searched_tenants(&filter.tenant)?;
         let mut conditions = conditions(filter)?;
         if !filter.producers.is_empty() {
@@ -105,14 +93,14 @@ impl ClientView {
         // The grants come first, so the work of a search does not depend on the values in a segment that is all hidden.
         let grants = self.checked.grants.clone();
         conditions.insert(0, events::visible(move |label| grants.allow(Permission::Events, label)));
-        let times_ms = times(filter.since_ms, filter.until_ms)?;
+        let times_ms = times(filter)?;
         Ok(Query { table: Table::Events, tenants, times_ms, newest: self.certified.height, conditions })
     }
 
     /// Returns the named tenant, or else all tenants of the client.
-    pub(super) fn searched_tenants(&self, tenant: &str) -> Result<Vec<String>, Refusal> {
+    pub(in crate::api) fn searched_tenants(&self, tenant: &str) -> Result<Vec<String>, Refusal> {
         let tenants = self.scopes(Permission::Events, self.engine.state.current().tree());
-        if tenant.is_empty() || tenant == ALL_TENANTS {
+        if parse_scope(tenant)?.is_none_or(|named| named == ALL_TENANTS) {
             return Ok(tenants.into_iter().collect());
         }
         self.rights.decide(&self.checked, Permission::Events, Label::Tenant(tenant))?;
@@ -158,26 +146,25 @@ impl ClientView {
 
 /// Returns the conditions that need no state, with the most selective first.
 fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
-    let pb::Filter { producers, types, outcomes, labels, kind, value, severity, .. } = filter;
+    let pb::Filter { producers, types, outcomes, labels, kind, subject, severity, .. } = filter;
     if [producers, types, outcomes, labels].iter().any(|values| values.len() > VALUES_MAX) {
         return Err(argument(format!(
-            "a filter has at most {VALUES_MAX} producers, types, outcomes and labels each"
+            "filter: expected at most {VALUES_MAX} producers, types, outcomes and labels each"
         )));
     }
     if let Some(label) = labels.iter().find(|label| !label.contains('=')) {
         return Err(argument(format!("label: write name=value instead of `{label:.64}`")));
     }
     let mut conditions = Vec::new();
-    match (kind.is_empty(), value.is_empty()) {
+    match (kind.is_empty(), subject.is_empty()) {
         (true, true) => {}
-        (true, false) => return Err(argument("value: also specify the subject's kind, such as ip")),
         (false, true) => {
             let prefix = format!("{kind} ");
             conditions
                 .push(Condition::new(events::SUBJECT, move |_, found| found.starts_with(prefix.as_bytes())));
         }
-        (false, false) => {
-            let (kind, value) = normalize_subject(kind, value);
+        (_, false) => {
+            let Subject { kind, value } = parse_subject(subject, kind)?;
             conditions.push(Condition::one_of(events::SUBJECT, [format!("{kind} {value}")]));
         }
     }

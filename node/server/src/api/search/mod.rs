@@ -12,75 +12,38 @@ pub(super) mod rules;
 
 use std::num::NonZeroU64;
 
+use cybermesh_answers::{argument, at, page_size};
 use cybermesh_api::{pb, status};
-use cybermesh_executor::rows::{KeyRow, Space, keys, read};
-use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_model::rows::{KeyRow, Space, keys, read};
 use cybermesh_proto::{Height, Refusal};
 use cybermesh_state::search::{Counted, GroupBy, Order, Paging, Query, SLICE_BYTES, events};
 use cybermesh_state::store::Transaction;
 use cybermesh_state::{ItemPosition, StateError};
+use prost::Message as _;
 use tonic::Status;
 
 use super::reads::{ClientView, Cost, ReadPool};
 use super::visibility::Audience;
 use crate::access::Rights;
 use crate::chain::{ReadError, missing_data, pruned};
-use filter::{argument, describe, format_cursor, parse_cursor};
+use filter::{describe, format_cursor, parse_cursor};
 
 /// An answer has at most 1,000 events or groups.
 const LIMIT_MAX: usize = 1000;
-const PAGE_DEFAULT: usize = 100;
 const GROUPS_DEFAULT: usize = 10;
 /// An answer's events end with the one that reaches 3 MiB, so it fits the default limit of gRPC clients.
 const EVENTS_BYTES: usize = 3 * 1024 * 1024;
-
-/// An event of an answer.
-pub(super) struct Listed {
-    pub(super) height: Height,
-    pub(super) time_ms: u64,
-    pub(super) leaf: TxLeaf,
-    /// The owner of the producer's key, or nothing if the key is unknown.
-    pub(super) producer: String,
-    /// The event with its path and its bundle's signatures.
-    signed: Vec<u8>,
-}
-
-/// A page of events.
-pub(super) struct Page {
-    pub(super) searched: pb::Searched,
-    pub(super) events: Vec<Listed>,
-    pub(super) next: Option<String>,
-}
-
-/// The answer of a count.
-pub(super) struct Top {
-    pub(super) searched: pb::Searched,
-    pub(super) groups: Vec<Group>,
-    pub(super) events: u64,
-}
-
-/// The events that have one key.
-pub(super) struct Group {
-    pub(super) key: String,
-    pub(super) events: u64,
-    pub(super) newest: Option<Listed>,
-}
-
-/// Returns the number of entries in a page.
-pub(super) fn page_size(limit: u32) -> usize {
-    if limit == 0 { PAGE_DEFAULT } else { LIMIT_MAX.min(limit as usize) }
-}
 
 /// Returns a page of the events that match.
 pub(super) async fn find(
     reads: &ReadPool,
     rights: &Rights,
-    request: pb::SearchRequest,
-) -> Result<Page, Status> {
+    request: pb::ListEventsRequest,
+) -> Result<pb::EventList, Status> {
     let filter = request.filter.unwrap_or_default();
     rights.set_object(describe(&filter));
-    let from = parse_cursor(&request.from).map_err(|refusal| status::from_refusal(&refusal))?;
-    let limit = page_size(request.limit);
+    let from = parse_cursor(&request.page_token).map_err(|refusal| status::from_refusal(&refusal))?;
+    let limit = page_size(request.page_size);
     let (tenant, case) = (filter.tenant.clone(), filter.correlation_id.clone());
     let only_case =
         pb::Filter { tenant: tenant.clone(), correlation_id: case.clone(), ..pb::Filter::default() };
@@ -95,18 +58,13 @@ pub(super) async fn find(
     reads.run(rights, Cost::Search, move |view| view.scan_events(&filter, &paging)).await
 }
 
-/// Counts the events that match.
-pub(super) async fn top(reads: &ReadPool, rights: &Rights, request: pb::TopRequest) -> Result<Top, Status> {
-    count(reads, rights, request, ClientView::query_of_events).await
-}
-
 /// Counts the rows that `query_of` selects. Only events have other groups than intervals.
 pub(super) async fn count(
     reads: &ReadPool,
     rights: &Rights,
-    request: pb::TopRequest,
+    request: pb::CountEventsRequest,
     query_of: fn(&ClientView, &pb::Filter) -> Result<Query, ReadError>,
-) -> Result<Top, Status> {
+) -> Result<pb::Counts, Status> {
     let (name, by, limit) = grouping(&request).map_err(|refusal| status::from_refusal(&refusal))?;
     let filter = request.filter.unwrap_or_default();
     rights.set_object(format!("by {name} {}", describe(&filter)).trim_end().to_owned());
@@ -116,6 +74,7 @@ pub(super) async fn count(
     };
     let (mut count, searched) = reads.run_slice(rights, &turn, begin).await?;
     loop {
+        let searched = searched.clone();
         let step = move |view: &ClientView| match count.step(SLICE_BYTES)? {
             Some(counted) => Ok((Some(view.top(searched, by, counted)?), count)),
             None => Ok((None, count)),
@@ -128,7 +87,7 @@ pub(super) async fn count(
 }
 
 /// Returns the name of the groups, their kind, and their greatest number.
-fn grouping(request: &pb::TopRequest) -> Result<(&'static str, GroupBy, usize), Refusal> {
+fn grouping(request: &pb::CountEventsRequest) -> Result<(&'static str, GroupBy, usize), Refusal> {
     let (name, by, default) = match (request.by(), NonZeroU64::new(request.step_ms)) {
         (pb::Group::Subjects, _) => ("subject", GroupBy::Column(events::SUBJECT), GROUPS_DEFAULT),
         (pb::Group::Types, _) => ("type", GroupBy::Column(events::TYPE), GROUPS_DEFAULT),
@@ -158,16 +117,18 @@ pub(super) async fn first_height(reads: &ReadPool, rights: &Rights, since_ms: u6
 }
 
 impl ClientView {
-    /// Describes the part of the chain that an answer of this view covers.
-    pub(super) fn searched(&self, complete_since_ms: Option<u64>) -> pb::Searched {
-        pb::Searched {
+    /// Describes the part of the chain that a search covers. Each field of its answer is only the node's word.
+    pub(super) fn searched(&self, complete_since_ms: Option<u64>) -> pb::AsOf {
+        pb::AsOf {
             height: self.certified.height.get(),
-            time_ms: self.certified.time_us.get() / 1000,
-            complete_since_ms: complete_since_ms.unwrap_or(0),
+            time: at(self.certified.time_us.get() / 1000),
+            unproven: vec!["all".into()],
+            complete_since: complete_since_ms.and_then(at),
+            ..Default::default()
         }
     }
 
-    fn scan_events(&self, filter: &pb::Filter, paging: &Paging<'_>) -> Result<Page, ReadError> {
+    fn scan_events(&self, filter: &pb::Filter, paging: &Paging<'_>) -> Result<pb::EventList, ReadError> {
         let found = self.engine.state.find(&self.query_of_events(filter)?, paging)?;
         let oldest = self.engine.state.oldest_journal();
         // Events between the pages would be missing. In the other order, the list only ends earlier.
@@ -179,7 +140,11 @@ impl ClientView {
         let positions = found.hits.iter().map(|hit| hit.place.position);
         let (events, next) = self.visible(positions, paging.limit)?;
         let next = next.or(found.next).map(format_cursor);
-        Ok(Page { searched: self.searched(found.complete_since_ms), events, next })
+        Ok(pb::EventList {
+            as_of: Some(self.searched(found.complete_since_ms)),
+            events,
+            next_page_token: next,
+        })
     }
 
     /// Reads a page of a case from its keys, which needs no scan. Returns `None` if the keys that one read may take do
@@ -190,7 +155,7 @@ impl ClientView {
         case: &str,
         from: Option<ItemPosition>,
         limit: usize,
-    ) -> Result<Option<Page>, ReadError> {
+    ) -> Result<Option<pb::EventList>, ReadError> {
         let state = &self.engine.state;
         let mut positions = Vec::new();
         let mut unread = None;
@@ -209,10 +174,10 @@ impl ClientView {
         if next.is_none() && unread.is_some() {
             return Ok(None);
         }
-        Ok(Some(Page {
-            searched: self.searched(state.complete_since_ms(0)?),
+        Ok(Some(pb::EventList {
+            as_of: Some(self.searched(state.complete_since_ms(0)?)),
             events,
-            next: next.map(format_cursor),
+            next_page_token: next.map(format_cursor),
         }))
     }
 
@@ -222,7 +187,7 @@ impl ClientView {
         &self,
         positions: impl Iterator<Item = ItemPosition>,
         limit: usize,
-    ) -> Result<(Vec<Listed>, Option<ItemPosition>), ReadError> {
+    ) -> Result<(Vec<pb::Item>, Option<ItemPosition>), ReadError> {
         let mut events = Vec::new();
         let mut bytes = 0;
         let mut previous = None;
@@ -232,14 +197,18 @@ impl ClientView {
             if events.len() == limit || bytes >= EVENTS_BYTES {
                 return Ok((events, Some(position)));
             }
-            bytes += event.leaf.item.bytes().len();
+            bytes += event.encoded_len();
             events.push(event);
         }
         Ok((events, None))
     }
 
     /// Returns the event at a position, or `None` if the client may not see it.
-    fn listed(&self, position: ItemPosition, transaction: &Transaction) -> Result<Option<Listed>, ReadError> {
+    fn listed(
+        &self,
+        position: ItemPosition,
+        transaction: &Transaction,
+    ) -> Result<Option<pb::Item>, ReadError> {
         let (state, height) = (&self.engine.state, position.height);
         if !self.sees(&Audience::of_transaction(transaction)) {
             return Ok(None);
@@ -247,12 +216,12 @@ impl ClientView {
         let signed =
             transaction.event().ok_or_else(|| missing_data(format!("event {}", format_cursor(position))))?;
         let key: Option<KeyRow> = read(&state.current(), &keys::by_kid(Space::Keys, &signed.producer()))?;
-        let producer = key.map(|key| key.subject.to_string()).unwrap_or_default();
+        let producer_name = key.map(|key| key.subject.to_string());
         let time_ms = state.time_of(height)?.get() / 1000;
-        Ok(Some(Listed { height, time_ms, leaf: transaction.leaf(), producer, signed: signed.encode() }))
+        Ok(Some(pb::Item { producer_name, ..pb::Item::new(&transaction.leaf(), height.get(), time_ms) }))
     }
 
-    fn top(&self, searched: pb::Searched, by: GroupBy, counted: Counted) -> Result<Top, ReadError> {
+    fn top(&self, searched: pb::AsOf, by: GroupBy, counted: Counted) -> Result<pb::Counts, ReadError> {
         let mut groups = Vec::new();
         let mut bytes = 0;
         for group in counted.groups {
@@ -264,32 +233,10 @@ impl ClientView {
             let has_event = matches!(by, GroupBy::Column(_)) && bytes < EVENTS_BYTES;
             let newest =
                 if has_event { self.listed(group.newest, &self.transaction(group.newest)?)? } else { None };
-            bytes += key.len() + newest.as_ref().map_or(0, |event| event.leaf.item.bytes().len());
-            groups.push(Group { key, events: group.rows, newest });
+            bytes += key.len() + newest.as_ref().map_or(0, pb::Item::encoded_len);
+            groups.push(pb::Counted { key, events: group.rows, newest });
         }
-        let complete_since_ms = counted.complete_since_ms.unwrap_or(0);
-        Ok(Top { searched: pb::Searched { complete_since_ms, ..searched }, groups, events: counted.rows })
-    }
-}
-
-impl From<Listed> for pb::FoundEvent {
-    fn from(Listed { height, time_ms, leaf, producer, signed }: Listed) -> Self {
-        let index = u32::try_from(leaf.index.get()).unwrap_or(u32::MAX);
-        Self { height: height.get(), index, time_ms, outcome: leaf.outcome.into(), event: signed, producer }
-    }
-}
-
-impl From<Page> for pb::SearchReply {
-    fn from(Page { searched, events, next }: Page) -> Self {
-        let events = events.into_iter().map(Into::into).collect();
-        Self { searched: Some(searched), events, next: next.unwrap_or_default() }
-    }
-}
-
-impl From<Top> for pb::TopReply {
-    fn from(Top { searched, groups, events }: Top) -> Self {
-        let counted =
-            |Group { key, events, newest }| pb::Counted { key, events, newest: newest.map(Into::into) };
-        Self { searched: Some(searched), groups: groups.into_iter().map(counted).collect(), events }
+        let as_of = Some(pb::AsOf { complete_since: counted.complete_since_ms.and_then(at), ..searched });
+        Ok(pb::Counts { as_of, groups, events: counted.rows })
     }
 }

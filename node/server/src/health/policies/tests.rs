@@ -1,8 +1,8 @@
 //! Reads the metrics of hand-made rows.
 
-use cybermesh_executor::condition::Condition;
-use cybermesh_executor::policy::{Action, Per, Policy, PolicyRule, Quota, Rate};
-use cybermesh_executor::rows::{Account, Meter};
+use cybermesh_model::condition::Condition;
+use cybermesh_model::policy::{Action, Per, Policy, PolicyRule, Quota, Rate};
+use cybermesh_model::rows::{Account, Meter};
 use cybermesh_proto::wire::Text;
 
 use super::*;

@@ -1,10 +1,10 @@
 //! Reads the metrics of hand-made blocks.
 
 use cybermesh_engine::TimedEvent;
-use cybermesh_executor::rows::RuleRow;
 use cybermesh_fixtures::bus::rule_row;
 use cybermesh_fixtures::cluster::producer;
 use cybermesh_fixtures::events::{anomaly, signed};
+use cybermesh_model::rows::RuleRow;
 use cybermesh_proto::ValidatorIndex;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::Algorithm;

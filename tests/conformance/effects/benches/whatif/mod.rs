@@ -7,9 +7,9 @@ use cybermesh_effects::clock::measured;
 use cybermesh_effects::load::{Load, Subjects, TENANT};
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
-use cybermesh_executor::policy::Policy;
-use cybermesh_executor::rows::{Space, keys};
 use cybermesh_fixtures::fake::AcceptAll;
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::{Space, keys};
 use cybermesh_policy::whatif::{Limits, Present, WhatIf};
 use cybermesh_proto::access::all_tenants;
 

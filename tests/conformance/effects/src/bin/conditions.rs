@@ -6,9 +6,9 @@
 use std::error::Error;
 use std::io::Write as _;
 
-use cybermesh_executor::condition::{Condition, Facts};
-use cybermesh_executor::rows::Groups;
-use cybermesh_executor::subject::Subject;
+use cybermesh_model::condition::{Condition, Facts};
+use cybermesh_model::rows::Groups;
+use cybermesh_model::subject::Subject;
 use cybermesh_policy::{compile, print_condition};
 use cybermesh_proto::message::pb::event::v1::{Encryption, Event, Label};
 use cybermesh_proto::wire::Text;

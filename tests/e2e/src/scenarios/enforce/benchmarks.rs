@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use cybermesh_executor::rows::RuleAction;
+use cybermesh_model::rows::RuleAction;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::network::{Way, v4, v6};

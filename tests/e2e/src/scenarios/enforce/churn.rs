@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use cybermesh_api::pb::agent_update::Part;
 use cybermesh_client::{Backoff, Channels, Client, Endpoint};
-use cybermesh_executor::rows::{RuleAction, Space, keys};
+use cybermesh_model::rows::{RuleAction, Space, keys};
 use cybermesh_proto::ChainId;
 use cybermesh_proto::message::pb::control::v1::PolicyRule;
 use cybermesh_proto::message::pb::event::v1::Event;

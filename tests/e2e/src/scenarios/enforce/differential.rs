@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use clap::{Args as _, Command, FromArgMatches as _};
 use cybermesh_agent::outputs::{OutputArgs, Outputs};
-use cybermesh_executor::rows::{Origin, RuleAction, RuleRow};
-use cybermesh_executor::subject::{Net, Subject};
-use cybermesh_executor::winner::{matches, ranked};
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_model::rows::{Origin, RuleAction, RuleRow};
+use cybermesh_model::subject::{Net, Subject};
+use cybermesh_model::winner::{matches, ranked};
 use cybermesh_proto::Height;
 use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::{Blob, List};

@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use cybermesh_agent::{Follower, RuleSet, SecretKey, Ticket, login_token};
 use cybermesh_api::pb::agent_update::Part;
 use cybermesh_client::{Channels, Client, Endpoint};
-use cybermesh_executor::rows::RuleAction;
+use cybermesh_model::rows::RuleAction;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
 use cybermesh_proto::message::pb::event::v1 as pb;

@@ -5,7 +5,7 @@ use axum::http::Request;
 use cybermesh_api::pb;
 use cybermesh_api::pb::agent_update::Part;
 use cybermesh_client::{AgentStream, ClientError, Endpoint};
-use cybermesh_executor::rows::{RuleAction, Space, keys};
+use cybermesh_model::rows::{RuleAction, Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_proto::scope::{binds, prefixes};
 use cybermesh_proto::state_proof::scope_of;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use cybermesh_client::Channels;
-use cybermesh_executor::subject::{Net, Subject};
+use cybermesh_model::subject::{Net, Subject};
 use serde_json::Value;
 
 use super::violation;

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use cybermesh_api::pb;
 use cybermesh_api::pb::agent_update::Part;
 use cybermesh_client::{Channels, Client, ClientError, Endpoint};
-use cybermesh_executor::rows::{RuleRow, Space, keys};
+use cybermesh_model::rows::{RuleRow, Space, keys};
 use cybermesh_proto::state_proof::DELETED;
 use cybermesh_proto::wire::decode_canonical;
 use prost::Message as _;

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use cybermesh::produce::{Producer, SignatureMode};
-use cybermesh_executor::rows::{AgentRow, RuleAction, RuleRow};
+use cybermesh_model::rows::{AgentRow, RuleAction, RuleRow};
 use cybermesh_proto::Code;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::Reach;
@@ -179,7 +179,7 @@ impl Site<'_> {
 
     /// Reads the proven row of an agent.
     pub(super) async fn agent(&self, path: &str) -> Result<Option<AgentRow>, TestError> {
-        let row = self.cluster.client().await?.row(cybermesh_executor::rows::keys::agent(path), 0).await?;
+        let row = self.cluster.client().await?.row(cybermesh_model::rows::keys::agent(path), 0).await?;
         row.proof
             .value
             .map(|value| cybermesh_client::read_row(value.as_slice()).map_err(violation))
@@ -188,7 +188,7 @@ impl Site<'_> {
 
     /// Reads the proven rules of all scopes.
     pub(super) async fn rules(&self) -> Result<Vec<RuleRow>, TestError> {
-        Ok(self.cluster.client().await?.rules(None).await.map_err(violation)?.rules)
+        self.cluster.client().await?.read(|state| state.rules(None, &|_| true)).await.map_err(violation)
     }
 
     /// Returns the end of the rule about a subject, in ms since 1970.
@@ -223,8 +223,8 @@ impl Site<'_> {
             let answer: Value =
                 serde_json::from_str(&run_cli(site.cluster, &words).await?).map_err(violation)?;
             let agent = &answer["agents"][0];
-            cause = agent["cause"].as_str().unwrap_or_default().into();
-            Ok(agent["agent"] == PATH && agent["state"] == state)
+            cause = agent["coverage"]["failure"]["reason"].as_str().unwrap_or_default().into();
+            Ok(agent["path"] == PATH && agent["coverage"]["state"] == state.replace(' ', "_"))
         })
         .await?;
         Ok(cause)

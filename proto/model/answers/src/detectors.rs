@@ -1,0 +1,96 @@
+//! The keys that sign events, with their conduct and their quotas.
+
+use std::collections::BTreeMap;
+
+use cybermesh_model::rows::{Conduct, KeyRow, Meter, ProducerId, Space, Usage, keys};
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::event_type::is_reserved;
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::{Digest, Kid};
+
+use crate::page::Page;
+use crate::state::whole;
+use crate::{Error, Question, State, parse_scope, pb};
+
+impl Question for pb::ListDetectorsRequest {
+    fn answer(&self, state: &mut State<'_>) -> Result<pb::DetectorList, Error> {
+        let scope = parse_scope(&self.tenant)?.filter(|scope| *scope != ALL_TENANTS);
+        let mut page = Page::new(state, Space::Keys, self.page_size, &self.page_token)?;
+        let mut quotas = BTreeMap::new();
+        for tenant in state.tenants(Space::Conduct, scope)? {
+            quotas.insert(tenant.clone(), fullest_quotas(state, &tenant)?);
+        }
+
+        page.fill(state, vec![whole(Space::Keys, ALL_TENANTS)], |state, row_key, key: KeyRow| {
+            let tenant = key.tenant.as_str();
+            let kid = Digest::from_slice(keys::name_of(row_key)).map(Kid);
+            let (Role::Producer, Some(kid), Some(quotas)) = (key.role, kid, quotas.get(tenant)) else {
+                return Ok(None);
+            };
+            let conduct: Conduct = state.row(&keys::conduct(ProducerId { tenant, kid }))?.unwrap_or_default();
+            let mut types = key.terms.last().into_iter().flat_map(|terms| terms.types.iter());
+            let used = quotas.get(&None).into_iter().chain(quotas.get(&Some(kid)));
+            Ok(Some(pb::Detector {
+                id: kid.to_string(),
+                name: key.subject.to_string(),
+                tenant: tenant.into(),
+                privileged: types.any(|pattern| is_reserved(pattern.as_str())),
+                ended: key.end.is_some_and(|end| end <= state.decision.height),
+                conduct_bp: conduct.bp.into(),
+                quarantined: conduct.quarantined != 0,
+                quota: used.max_by_key(|usage| usage.percent).cloned(),
+                activity: Some(pb::Activity::default()),
+            }))
+        })?;
+        page.entries.sort_by(|a, b| (&a.tenant, &a.name).cmp(&(&b.tenant, &b.name)));
+
+        let as_of = state.as_of(&["detectors.activity", "verdicts_complete", "as_of.complete_since"]);
+        Ok(pb::DetectorList {
+            detectors: page.entries,
+            next_page_token: page.next,
+            as_of,
+            ..Default::default()
+        })
+    }
+
+    fn add_word(answer: &mut pb::DetectorList, word: pb::DetectorList) {
+        for (detector, claimed) in answer.detectors.iter_mut().zip(word.detectors) {
+            detector.activity = claimed.activity;
+        }
+        answer.verdicts_complete = word.verdicts_complete;
+        answer.as_of.get_or_insert_default().complete_since =
+            word.as_of.and_then(|as_of| as_of.complete_since);
+    }
+}
+
+/// Returns the fullest quota in force of each key of a tenant. `None` stands for the quotas that all keys share.
+fn fullest_quotas(
+    state: &mut State<'_>,
+    tenant: &str,
+) -> Result<BTreeMap<Option<Kid>, pb::QuotaUsage>, Error> {
+    let mut fullest = BTreeMap::<_, pb::QuotaUsage>::new();
+    if !state.may_read(Space::Usage, tenant) {
+        return Ok(fullest);
+    }
+
+    let policies = state.in_force(tenant)?;
+    for Usage { account, events, bytes } in state.rows(tenant)? {
+        let found =
+            policies.all_quotas().find(|(policy, at, _)| (*policy, *at) == (&account.policy, account.quota));
+        let Some((.., quota)) = found else { continue };
+        for (rate, stored, unit) in [(quota.events, events, "events"), (quota.bytes, bytes, "bytes")] {
+            let Some(rate) = rate else { continue };
+            let percent = Meter::of(rate, stored).recent(state.now_ms).1;
+            if fullest.get(&account.kid).is_none_or(|known| percent > known.percent) {
+                let usage = pb::QuotaUsage {
+                    percent,
+                    limit: rate.amount,
+                    unit: unit.into(),
+                    period_ms: rate.period_ms,
+                };
+                fullest.insert(account.kid, usage);
+            }
+        }
+    }
+    Ok(fullest)
+}

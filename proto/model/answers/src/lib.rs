@@ -1,0 +1,69 @@
+//! The readable answers about a chain. gRPC, HTTP, the command line and the console all show these types.
+//!
+//! Each answer is a Protobuf message in [`pb`] with one pure constructor. A node runs the constructor on its store, and
+//! proves the rows that it has read. A verifying client runs the same constructor on [`ProvenRows`], and so never reads
+//! the node's fields:
+//!
+//! ```
+//! use cybermesh_answers::{Error, ProvenRows, Question, pb};
+//! use cybermesh_proto::consensus::Decision;
+//! use cybermesh_proto::genesis::Genesis;
+//!
+//! /// `decision` is the verified `proof.decision`. The result is `None` if the proof lacks a large list.
+//! fn is_blocked(address: &str, genesis: &Genesis, decision: Decision, proof: &pb::Proof) -> Result<Option<bool>, Error> {
+//!     let question = pb::GetSubjectRequest { subject: address.into(), ..Default::default() };
+//!     let subject = ProvenRows::new(decision, proof)?.read(genesis, |state| question.answer(state))?;
+//!     Ok(subject.map(|subject| subject.blocked()))
+//! }
+//! ```
+
+mod agents;
+mod audit;
+mod cluster;
+mod detectors;
+mod events;
+pub mod json;
+mod page;
+mod policies;
+mod proven;
+pub mod records;
+mod rules;
+mod score;
+mod state;
+mod subject;
+mod timestamp;
+
+pub use audit::AuditFields;
+pub use cluster::Block;
+pub use page::page_size;
+pub use proven::{LISTS, ProvenRows, Reads};
+pub use rules::with_percent;
+pub use score::format_bp;
+pub use state::{Call, Error, Question, Source, State, argument, parse_scope, parse_subject};
+pub use timestamp::{Timestamp, at, ms, utc_from_ms};
+
+/// The generated messages. The files in `proto/cybermesh/model/v1` document them.
+#[allow(missing_docs, clippy::all)]
+pub mod pb {
+    pub use cybermesh_proto::message::pb::control::v1::Reachability;
+    pub use cybermesh_proto::message::pb::event::v1::{RuleAction, RuleOrigin};
+
+    include!(concat!(env!("OUT_DIR"), "/cybermesh.model.v1.rs"));
+}
+
+/// Returns a text, unless it is empty.
+#[must_use]
+pub fn optional(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(text.to_owned()) }
+}
+
+/// Formats a count with a regular noun: `1 rule`, `2 rules`.
+pub fn plural(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    let suffix = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
+}
+
+fn texts<T: ToString>(values: &[T]) -> Vec<String> {
+    values.iter().map(T::to_string).collect()
+}

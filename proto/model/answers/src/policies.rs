@@ -1,0 +1,91 @@
+//! The policies, with their figures.
+
+use std::collections::BTreeMap;
+
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::rows::{Activity, Policies, Revision, Space, keys};
+use cybermesh_proto::access::ALL_TENANTS;
+
+use crate::page::Page;
+use crate::{Error, Question, State, at, parse_scope, pb};
+
+impl State<'_> {
+    /// Returns the policies of a tenant, or of `*`.
+    pub fn policies(&mut self, scope: &str) -> Result<Policies, Error> {
+        Ok(self.row(&keys::subtree(Space::Policies, scope))?.unwrap_or_default())
+    }
+
+    /// Returns the policies that apply to a tenant.
+    pub fn in_force(&mut self, tenant: &str) -> Result<InForce, Error> {
+        let own = if tenant == ALL_TENANTS { Policies::default() } else { self.policies(tenant)? };
+        Ok(InForce::new([self.policies(ALL_TENANTS)?, own]))
+    }
+}
+
+impl pb::Policy {
+    /// Describes a revision with the sums of its policy's rows. Only the matches start afresh with each revision.
+    #[must_use]
+    pub fn new(revision: &Revision, activities: &[Activity]) -> Self {
+        let policy = &revision.policy;
+        let sum =
+            |number: &dyn Fn(&Activity) -> u64| activities.iter().map(number).fold(0, u64::saturating_add);
+        let clauses = policy.rules.iter().enumerate().map(|(position, clause)| pb::Clause {
+            name: clause.name.to_string(),
+            action: clause.action.name().into(),
+            count: clause.trigger.as_ref().map(|trigger| trigger.count.into()),
+            within_ms: clause.trigger.as_ref().map(|trigger| trigger.within_ms),
+            matches: sum(&|row| match row.matches.get(position) {
+                Some(matches) if row.revision == revision.number => *matches,
+                _ => 0,
+            }),
+        });
+
+        Self {
+            policy: policy.id.to_string(),
+            revision: revision.number,
+            version: policy.version.clone(),
+            mode: u8::from(revision.mode).into(),
+            since: at(revision.at_ms),
+            transaction: revision.transaction.map(|id| id.to_string()),
+            reason: String::from_utf8_lossy(revision.reason.as_slice()).into(),
+            clauses: clauses.collect(),
+            never_block: policy.never_block.len() as u32,
+            quotas: policy.quotas.len() as u32,
+            blocks: sum(&|row| row.blocks),
+            late: sum(&|row| row.late),
+            too_wide: sum(&|row| row.too_wide),
+            too_many: sum(&|row| row.too_many),
+        }
+    }
+}
+
+impl Question for pb::ListPoliciesRequest {
+    fn answer(&self, state: &mut State<'_>) -> Result<pb::PolicyList, Error> {
+        let mut page = Page::new(state, Space::Policies, self.page_size, &self.page_token)?;
+        let mut scopes = state.tenants(Space::Policies, parse_scope(&self.tenant)?)?;
+        let mut activities = BTreeMap::<_, Vec<_>>::new();
+        for tenant in &scopes {
+            if state.may_read(Space::Activity, tenant) {
+                for row in state.rows::<Activity>(tenant)? {
+                    activities.entry(row.policy.clone()).or_default().push(row);
+                }
+            }
+        }
+
+        scopes.push(ALL_TENANTS.into());
+        scopes.sort_unstable();
+        for scope in scopes {
+            for revision in state.policies(&scope)?.current {
+                let id = &revision.policy.id;
+                let key = [&keys::subtree(Space::Policies, &scope), id.name.as_str().as_bytes()].concat();
+                page.offer(&key, pb::Policy::new(&revision, activities.get(id).map_or(&[], Vec::as_slice)));
+            }
+        }
+        Ok(pb::PolicyList {
+            policies: page.entries,
+            next_page_token: page.next,
+            as_of: state.as_of(&[]),
+            proof: None,
+        })
+    }
+}

@@ -1,0 +1,259 @@
+//! Rules, kill switches and pending rules, and their lists.
+
+use std::cmp::Reverse;
+
+use cybermesh_model::history::ChangedRule;
+use cybermesh_model::rows::{Held, Proposal, RuleAction, RuleRow, ScopeRow, Space, keys};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::winner::{matches, ranked};
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::scope::binds;
+
+use crate::page::Page;
+use crate::state::whole;
+use crate::{Error, Question, State, argument, at, format_bp, page_size, parse_scope, pb, texts};
+
+/// An answer describes 16 kill switches, because each description passes over all rules.
+const SWITCHES_MAX: usize = 16;
+
+impl From<&RuleRow> for pb::Rule {
+    fn from(row: &RuleRow) -> Self {
+        Self {
+            kind: row.subject.kind.to_string(),
+            value: row.subject.value.to_string(),
+            action: u8::from(row.action).into(),
+            scope: row.scope.to_string(),
+            priority: row.priority.into(),
+            origin: u8::from(row.origin).into(),
+            reason: String::from_utf8_lossy(row.reason.as_slice()).into(),
+            made_at: at(row.made_ms),
+            expires_at: at(row.expires_ms),
+            rests_on: texts(&row.rests_on),
+            cause: row.cause.as_ref().map(|cause| pb::RuleCause {
+                policy: cause.policy.to_string(),
+                revision: cause.revision,
+                clause: cause.rule.to_string(),
+                count: cause.count.into(),
+                offence: cause.offence,
+            }),
+            by: row.by.map(|kid| kid.to_string()),
+            ..Self::default()
+        }
+    }
+}
+
+impl pb::RuleChange {
+    /// Describes a change in the block of this height and time.
+    #[must_use]
+    pub fn new(height: u64, time_ms: u64, ChangedRule { kind, rule, held, by }: &ChangedRule) -> Self {
+        Self {
+            height,
+            time: at(time_ms),
+            change: u8::from(*kind).into(),
+            rule: Some(rule.into()),
+            held: held.map(|held| held.name().into()),
+            by: by.as_ref().map(|person| person.owner.to_string()),
+            event: by.as_ref().map(|person| person.event.to_string()),
+        }
+    }
+}
+
+/// Rewrites the chain's `score 9639 of 10000, …` in the format of all other scores.
+#[must_use]
+pub fn with_percent(reason: &str) -> String {
+    let parts = reason.strip_prefix("score ").and_then(|rest| rest.split_once(" of 10000"));
+    match parts.map(|(score, rest)| (score.parse::<u16>(), rest)) {
+        Some((Ok(score), rest)) => format!("score {}{rest}", format_bp(score)),
+        _ => reason.to_owned(),
+    }
+}
+
+/// Returns whether two scopes share an agent's path.
+pub(crate) fn meets(scope: Option<&str>, other: &str) -> bool {
+    scope.is_none_or(|scope| binds(scope, other) || binds(other, scope))
+}
+
+/// A scope that may have rules. Only a path has a row with their number.
+pub(crate) struct RuleScope {
+    pub(crate) name: String,
+    rules: Option<u64>,
+}
+
+impl State<'_> {
+    /// Returns `*`, the tenants, and those of their paths that lie above, at or below `scope`.
+    pub(crate) fn rule_scopes(
+        &mut self,
+        tenants: &[String],
+        scope: Option<&str>,
+    ) -> Result<Vec<RuleScope>, Error> {
+        let mut scopes = vec![RuleScope { name: ALL_TENANTS.into(), rules: None }];
+        for tenant in tenants {
+            scopes.push(RuleScope { name: tenant.clone(), rules: None });
+            let paths = self
+                .find(whole(Space::Scopes, tenant), &|path: &ScopeRow| meets(scope, path.scope.as_str()))?;
+            scopes.extend(
+                paths.iter().map(|path| RuleScope { name: path.scope.to_string(), rules: Some(path.rules) }),
+            );
+        }
+        Ok(scopes)
+    }
+
+    /// Returns the wanted rules among those that bind `scope` or a path below it, or among all that the client may read.
+    pub fn rules(
+        &mut self,
+        scope: Option<&str>,
+        is_wanted: &dyn Fn(&RuleRow) -> bool,
+    ) -> Result<Vec<RuleRow>, Error> {
+        let tenants = self.tenants(Space::Rules, scope)?;
+        let mut rules = Vec::new();
+        for scope in self.rule_scopes(&tenants, scope)? {
+            rules.extend(self.find(whole(Space::Rules, &scope.name), is_wanted)?);
+        }
+        Ok(rules)
+    }
+
+    /// Returns the rules that match a subject, with the kill switches. A small scope is read whole, which takes fewer reads.
+    pub(crate) fn matching(
+        &mut self,
+        scopes: &[RuleScope],
+        subject: &Subject,
+    ) -> Result<Vec<RuleRow>, Error> {
+        let prefixes = keys::covering(subject).len() as u64;
+        let mut rules = Vec::new();
+        for RuleScope { name, rules: count } in scopes {
+            let mut ranges = match count {
+                Some(count) if *count < prefixes => vec![whole(Space::Rules, name)],
+                _ => keys::matching_rules(name, subject),
+            };
+            ranges.dedup();
+            for range in ranges {
+                rules.extend(self.find(range, &|rule| matches(rule, subject))?);
+            }
+        }
+        Ok(rules)
+    }
+
+    /// Describes a rule, with the name of its operator.
+    fn named(&mut self, row: &RuleRow) -> Result<pb::Rule, Error> {
+        Ok(pb::Rule { by_name: row.by.map_or(Ok(None), |kid| self.owner(kid))?, ..row.into() })
+    }
+
+    pub(crate) fn pending(&mut self, row: &Proposal) -> Result<pb::PendingRule, Error> {
+        Ok(pb::PendingRule {
+            id: row.id().to_string(),
+            rule: Some(self.named(&row.rule)?),
+            held: row.held.name().into(),
+            lifts: row.held == Held::Lift,
+            expires_at: at(row.expires_ms),
+        })
+    }
+}
+
+/// The standing kill switches, each with the number of counted rules that it suspends.
+pub(crate) struct Switches {
+    standing: Vec<(RuleRow, u32)>,
+    now_ms: u64,
+}
+
+impl Switches {
+    pub(crate) fn among(rules: &[RuleRow], now_ms: u64) -> Self {
+        let standing =
+            rules.iter().filter(|rule| rule.action == RuleAction::Suspend && rule.expires_ms > now_ms);
+        Self { standing: standing.map(|switch| (switch.clone(), 0)).collect(), now_ms }
+    }
+
+    pub(crate) fn count(&mut self, rule: &RuleRow) {
+        for (switch, count) in self.standing.iter_mut().take(SWITCHES_MAX) {
+            *count += u32::from(suspended_scope(rule, switch, self.now_ms).is_some());
+        }
+    }
+
+    /// Describes a rule, with the first scopes in which it is suspended.
+    pub(crate) fn rule(&self, state: &mut State<'_>, rule: &RuleRow) -> Result<pb::Rule, Error> {
+        let scopes =
+            self.standing.iter().filter_map(|(switch, _)| suspended_scope(rule, switch, self.now_ms));
+        Ok(pb::Rule {
+            suspended_for: scopes.take(SWITCHES_MAX).map(str::to_owned).collect(),
+            ..state.named(rule)?
+        })
+    }
+
+    pub(crate) fn list(&self, state: &mut State<'_>) -> Result<Vec<pb::Rule>, Error> {
+        let first = self.standing.iter().take(SWITCHES_MAX);
+        first.map(|(switch, count)| Ok(pb::Rule { suspends: *count, ..state.named(switch)? })).collect()
+    }
+}
+
+/// Returns the scope whose agents ignore `rule` because of `switch`.
+pub(crate) fn suspended_scope<'a>(rule: &'a RuleRow, switch: &'a RuleRow, now_ms: u64) -> Option<&'a str> {
+    let scope = if binds(switch.scope.as_str(), rule.scope.as_str()) { &rule.scope } else { &switch.scope };
+    let path = Some(scope.as_str());
+    if ranked([rule], path, now_ms).is_empty() || !ranked([rule, switch], path, now_ms).is_empty() {
+        return None;
+    }
+    path
+}
+
+impl Question for pb::ListRulesRequest {
+    fn answer(&self, state: &mut State<'_>) -> Result<pb::RuleList, Error> {
+        let scope = parse_scope(&self.tenant)?;
+        let mut page = Page::new(state, Space::Rules, self.page_size, &self.page_token)?;
+        if self.newest && !self.page_token.is_empty() {
+            return Err(argument("page_token: the list of the newest rules has only one page").into());
+        }
+        let tenants = state.tenants(Space::Rules, scope)?;
+        let scopes = state.rule_scopes(&tenants, scope)?;
+        let mut switches =
+            Switches::among(&state.matching(&scopes, &Subject::automatic_rules())?, state.now_ms);
+
+        let mut newest = Vec::<RuleRow>::new();
+        let mut total = 0;
+        let ranges = scopes.iter().map(|scope| whole(Space::Rules, &scope.name)).collect();
+        page.fill(state, ranges, |state, _, rule: RuleRow| {
+            switches.count(&rule);
+            if !self.newest {
+                return switches.rule(state, &rule).map(Some);
+            }
+            total += 1;
+            newest.insert(newest.partition_point(|other| other.made_ms >= rule.made_ms), rule);
+            newest.truncate(page_size(self.page_size));
+            Ok(None)
+        })?;
+        for rule in &newest {
+            page.entries.push(switches.rule(state, rule)?);
+        }
+
+        Ok(pb::RuleList {
+            rules: page.entries,
+            total: self.newest.then_some(total),
+            kill_switches: switches.list(state)?,
+            next_page_token: page.next,
+            as_of: state.as_of(&[]),
+            proof: None,
+        })
+    }
+}
+
+impl Question for pb::ListPendingRulesRequest {
+    fn answer(&self, state: &mut State<'_>) -> Result<pb::PendingRuleList, Error> {
+        let scope = parse_scope(&self.tenant)?;
+        let mut page = Page::new(state, Space::Proposals, self.page_size, &self.page_token)?;
+        let mut tenants = state.tenants(Space::Proposals, scope)?;
+        if tenants.is_empty() || state.may_read(Space::Proposals, ALL_TENANTS) {
+            tenants.push(ALL_TENANTS.into());
+        }
+
+        let ranges = tenants.iter().map(|tenant| whole(Space::Proposals, tenant)).collect();
+        page.fill(state, ranges, |state, _, row: Proposal| {
+            let is_open = row.expires_ms > state.now_ms && meets(scope, row.rule.scope.as_str());
+            if is_open { state.pending(&row).map(Some) } else { Ok(None) }
+        })?;
+        page.entries.sort_by_key(|pending| Reverse(pending.expires_at));
+        Ok(pb::PendingRuleList {
+            pending_rules: page.entries,
+            next_page_token: page.next,
+            as_of: state.as_of(&[]),
+            proof: None,
+        })
+    }
+}

@@ -1,0 +1,332 @@
+//! Says whether a subject is blocked, and why.
+
+use std::collections::BTreeMap;
+
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::protected::Protected;
+use cybermesh_model::rows::{Origin, Proposal, RuleAction, RuleRow, Space};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::winner::{matches, ranked};
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::scope::{binds, prefixes, tenant_of};
+
+use crate::page::Page;
+use crate::rules::{Switches, meets};
+use crate::score::Scored;
+use crate::state::whole;
+use crate::{Error, Question, State, format_bp, parse_scope, parse_subject, pb, texts, with_percent};
+
+/// An answer has at most 1,000 other rules, which take about 2 MiB at worst.
+const RULES_MAX: usize = 1000;
+
+impl Question for pb::GetSubjectRequest {
+    fn answer(&self, state: &mut State<'_>) -> Result<pb::Subject, Error> {
+        let subject = parse_subject(&self.subject, &self.kind)?;
+        let scope = parse_scope(&self.tenant)?;
+        let tenants = state.tenants(Space::Rules, scope)?;
+        let scopes = state.rule_scopes(&tenants, scope)?;
+        let matching = state.matching(&scopes, &subject)?;
+        let scores = state.scores(&tenants, &subject)?;
+
+        let Winners { effective, exceptions, agreeing } =
+            winners(&Vec::from_iter(&matching), scope, state.now_ms);
+        let is_whole = |rule: &RuleRow| scope.is_none_or(|scope| binds(rule.scope.as_str(), scope));
+        let result = |(scope, action): (&str, Option<RuleAction>)| pb::ScopeResult {
+            scope: scope.into(),
+            action: action.map_or(0, u8::from).into(),
+        };
+        let mut answer = pb::Subject {
+            blocked: Some(effective.is_some_and(|rule| rule.action.blocks() && is_whole(rule))),
+            kind: subject.kind.to_string(),
+            value: subject.value.to_string(),
+            exceptions: exceptions.into_iter().map(result).collect(),
+            agreeing: texts(&agreeing),
+            pending_rules: pending_rules(state, &tenants, scope, &subject)?,
+            ..Default::default()
+        };
+        if scope.is_none()
+            && answer
+                .exceptions
+                .iter()
+                .any(|part| matches!(part.action(), pb::RuleAction::Deny | pb::RuleAction::Quarantine))
+        {
+            answer.blocked = Some(true);
+        }
+
+        let mut switches = Switches::among(&matching, state.now_ms);
+        for rule in
+            ranked(matching.iter().filter(|rule| rule.action != RuleAction::Suspend), None, state.now_ms)
+        {
+            switches.count(rule);
+            if Some(rule) == effective {
+                answer.rule = Some(switches.rule(state, rule)?);
+            } else if answer.other_rules.len() < RULES_MAX {
+                answer.other_rules.push(switches.rule(state, rule)?);
+            }
+        }
+        answer.kill_switches = switches.list(state)?;
+        for scored in &scores {
+            answer.scores.push(scored.describe(state, self.curve && answer.scores.is_empty())?);
+        }
+
+        answer.summary = format!("{} {} {}", answer.kind, answer.value, effect(&answer, scope));
+        answer.why = match effective.zip(answer.rule.as_ref()) {
+            Some((row, rule)) if row.origin == Origin::Score => with_percent(&rule.reason),
+            Some((_, rule)) => rule.reason.clone(),
+            None => why_no_rule(state, &answer, &subject, scope, scores.first())?,
+        };
+        answer.as_of = state.as_of(&[]);
+        // The node chooses the tenants if the request names none, so the sentence says what it leaves open.
+        if scope.is_none() && !answer.blocked() && answer.as_of.iter().any(|as_of| !as_of.all_tenants) {
+            answer.summary += &format!(" (the answer covers only {})", tenants.join(", "));
+        }
+        Ok(answer)
+    }
+}
+
+fn pending_rules(
+    state: &mut State<'_>,
+    tenants: &[String],
+    scope: Option<&str>,
+    subject: &Subject,
+) -> Result<Vec<pb::PendingRule>, Error> {
+    let readable = tenants
+        .iter()
+        .map(String::as_str)
+        .chain([ALL_TENANTS])
+        .filter(|tenant| state.may_read(Space::Proposals, tenant));
+    let ranges = readable.map(|tenant| whole(Space::Proposals, tenant)).collect();
+    let mut page = Page::new(state, Space::Proposals, 0, "")?;
+    page.fill(state, ranges, |state, _, row: Proposal| {
+        let is_open = row.expires_ms > state.now_ms && meets(scope, row.rule.scope.as_str());
+        if is_open && matches(&row.rule, subject) { state.pending(&row).map(Some) } else { Ok(None) }
+    })?;
+    Ok(page.entries)
+}
+
+/// Describes the effect of the winning rule, and its scope unless the effect is the same everywhere.
+fn effect(answer: &pb::Subject, scope: Option<&str>) -> String {
+    let Some(rule) = &answer.rule else { return "is not blocked".into() };
+    let effect = match rule.action() {
+        pb::RuleAction::Deny => "is blocked",
+        pb::RuleAction::Quarantine => "is in quarantine",
+        _ => "is allowed",
+    };
+    let is_partial = scope.map_or(rule.scope.contains('/'), |scope| !binds(&rule.scope, scope));
+    let place = match answer.agreeing.len() {
+        2.. if is_partial => format!(" only for {} scopes", answer.agreeing.len()),
+        _ if is_partial => format!(" only for scope {}", rule.scope),
+        _ => String::new(),
+    };
+    match answer.exceptions.as_slice() {
+        [] => format!("{effect}{place}"),
+        [only] => format!("{effect}{place}, but not for {}", only.scope),
+        several => format!("{effect}{place}, but not for {} scopes", several.len()),
+    }
+}
+
+/// Explains why no rule wins.
+fn why_no_rule(
+    state: &mut State<'_>,
+    answer: &pb::Subject,
+    subject: &Subject,
+    scope: Option<&str>,
+    scored: Option<&Scored>,
+) -> Result<String, Error> {
+    if !answer.other_rules.is_empty() {
+        return Ok("a kill switch suspends its automatic rule".into());
+    }
+    let is_exact = |rule: &pb::Rule| rule.value == answer.value;
+    if let Some(pending) = answer.pending_rules.iter().find(|pending| pending.rule.iter().any(is_exact)) {
+        return Ok(format!("its rule is only proposed ({}); see `cybermesh rule approve`", pending.held));
+    }
+    // The rule of the joint score can bind a single tenant.
+    let tenant = scope.map(tenant_of);
+    match scored.and_then(|scored| scored.row.rule.as_ref()).zip(tenant) {
+        Some((bound, tenant)) if binds(bound.as_str(), tenant) => {}
+        Some((_, ALL_TENANTS)) => return Ok("the automatic rule applies to only one tenant".into()),
+        Some(_) => return Ok("the automatic rule applies to another tenant".into()),
+        None => {}
+    }
+    if Protected::new(&state.genesis.protected).covers(subject) {
+        return Ok("the subject is protected".into());
+    }
+
+    let only = state.only_tenant();
+    let policies = state.in_force(tenant.or(scored.map(|scored| scored.tenant.as_str())).unwrap_or(&only))?;
+    if let Some(found) =
+        policies.policies.iter().find(|running| running.is_enabled() && running.spares(subject))
+    {
+        return Ok(format!(
+            "policy {} revision {} has the subject in never_block",
+            found.policy().id,
+            found.revision.number
+        ));
+    }
+    if tenant == Some(ALL_TENANTS) && state.parameters()?.shared_findings == 0 {
+        return Ok("only an operator makes a rule for all tenants, because each tenant has its own score (shared_findings is 0)".into());
+    }
+    let missing = missing_condition(state, answer.scores.first(), &policies, subject)?;
+    Ok(format!("no operator and no policy blocks the subject now, and {missing}"))
+}
+
+/// Names the first condition of a rule from the score that the subject does not meet.
+fn missing_condition(
+    state: &mut State<'_>,
+    score: Option<&pb::Score>,
+    policies: &InForce,
+    subject: &Subject,
+) -> Result<String, Error> {
+    let parameters = state.parameters()?;
+    let Some((thresholds, _)) = policies.score(&parameters, subject) else {
+        return Ok("a policy has turned the score off".into());
+    };
+    let Some(score) = score else { return Ok("this client can read no finding about it".into()) };
+    let agreed = score.corroboration.unwrap_or_default();
+    Ok(if u64::from(score.score_bp) < thresholds.deny {
+        format!("a rule from the score needs a score of {}", format_bp(thresholds.deny))
+    } else if !agreed.alone && u64::from(agreed.points) < agreed.needed {
+        format!("too few producers agree: {agreed}")
+    } else {
+        format!(
+            "only a new finding or verdict creates a rule from the score, and only while its scope has fewer than {} \
+             automatic rules (rules_max)",
+            parameters.rules_max
+        )
+    })
+}
+
+/// The winners among the rules that match a subject, in one scope and below it.
+#[derive(Default, PartialEq, Debug)]
+struct Winners<'a> {
+    /// The winner for the whole scope, or else the strongest winner for a part of it.
+    effective: Option<&'a RuleRow>,
+    /// The parts with another result than the scope around them. Without an action, a kill switch leaves no rule.
+    exceptions: Vec<(&'a str, Option<RuleAction>)>,
+    /// The parts whose own winner has the action of `effective`, if no rule wins for the whole scope.
+    agreeing: Vec<&'a str>,
+}
+
+/// Finds the winners for `tenant` and its paths, or for all tenants.
+fn winners<'a>(rules: &[&'a RuleRow], tenant: Option<&str>, now_ms: u64) -> Winners<'a> {
+    let whole = tenant.unwrap_or(ALL_TENANTS);
+    let action = |rule: Option<&RuleRow>| rule.map(|rule| rule.action);
+    let general = winner(rules, Some(whole), now_ms);
+    let mut by_scope = BTreeMap::<_, Vec<_>>::new();
+    for rule in rules {
+        by_scope.entry(rule.scope.as_str()).or_default().push(*rule);
+    }
+    let binding =
+        |path| Vec::from_iter(prefixes(path).filter_map(|scope| by_scope.get(scope)).flatten().copied());
+
+    let (mut parts, mut candidates) = (Vec::new(), Vec::new());
+    for scope in by_scope.keys().copied().filter(|scope| *scope != whole && binds(whole, scope)) {
+        let parent = scope.rsplit_once('/').map_or(ALL_TENANTS, |(parent, _)| parent);
+        let [own, around] = [scope, parent].map(|path| winner(&binding(path), Some(path), now_ms));
+        if action(own) != action(around) {
+            let stands_alone = general.or(around).is_none();
+            parts.push((scope, action(own), stands_alone));
+            if stands_alone {
+                candidates.extend(own);
+            }
+        }
+    }
+    let effective = general.or_else(|| winner(&candidates, None, now_ms));
+    let mut winners = Winners { effective, ..Winners::default() };
+    for (scope, own, stands_alone) in parts {
+        if stands_alone && own == action(effective) {
+            winners.agreeing.push(scope);
+        } else {
+            winners.exceptions.push((scope, own));
+        }
+    }
+    winners
+}
+
+fn winner<'a>(rules: &[&'a RuleRow], path: Option<&str>, now_ms: u64) -> Option<&'a RuleRow> {
+    ranked(rules.iter().copied(), path, now_ms).first().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::Height;
+    use cybermesh_proto::wire::{Blob, List, Text};
+
+    use super::*;
+    use crate::rules::suspended_scope;
+
+    fn rule(action: RuleAction, scope: &str, priority: u16, expires_ms: u64) -> RuleRow {
+        RuleRow {
+            subject: Subject::parse("user", "eve").unwrap(),
+            origin: Origin::Requested,
+            action,
+            scope: Text::new(scope).unwrap(),
+            priority,
+            made_ms: 0,
+            expires_ms,
+            reason: Blob::new(Vec::new()).unwrap(),
+            rests_on: List::default(),
+            by: None,
+            height: Height::ZERO,
+            cause: None,
+        }
+    }
+
+    #[test]
+    fn priority_wins_then_deny_and_a_tenant_can_override() {
+        let rules = [
+            rule(RuleAction::Deny, "*", 100, 20),
+            rule(RuleAction::Allow, "*", 100, 30),
+            rule(RuleAction::Allow, "acme", 101, 20),
+            rule(RuleAction::Allow, "globex", 99, 20),
+            rule(RuleAction::Allow, "*", 999, 10),
+        ];
+        let rules = rules.each_ref();
+        let exceptions = vec![("acme", Some(RuleAction::Allow))];
+        assert_eq!(
+            winners(&rules, None, 10),
+            Winners { effective: Some(rules[0]), exceptions, agreeing: Vec::new() }
+        );
+        assert_eq!(winners(&rules, Some("acme"), 10).effective, Some(rules[2]));
+        assert_eq!(winners(&rules, Some("globex"), 10).effective, Some(rules[0]));
+        assert_eq!(winners(&rules[2..4], Some("initech"), 10).effective, None);
+        let own =
+            Winners { effective: Some(rules[2]), exceptions: Vec::new(), agreeing: vec!["acme", "globex"] };
+        assert_eq!(winners(&rules[2..4], None, 10), own);
+    }
+
+    #[test]
+    fn path_is_an_exception_if_it_differs_from_the_scope_around_it() {
+        let rules = [
+            rule(RuleAction::Deny, "acme", 100, 20),
+            rule(RuleAction::Deny, "acme/core", 900, 20),
+            rule(RuleAction::Allow, "acme/edge", 101, 20),
+            rule(RuleAction::Deny, "acme/edge/fra-7", 102, 20),
+        ];
+        let rules = rules.each_ref();
+        let exceptions =
+            [("acme/edge", Some(RuleAction::Allow)), ("acme/edge/fra-7", Some(RuleAction::Deny))];
+        for tenant in [None, Some("acme")] {
+            let found = winners(&rules, tenant, 10);
+            assert_eq!(
+                (found.effective, found.exceptions.as_slice()),
+                (Some(rules[0]), exceptions.as_slice())
+            );
+        }
+    }
+
+    #[test]
+    fn kill_switch_suspends_only_the_automatic_rules_that_share_agents_with_it() {
+        let automatic = |scope| RuleRow { origin: Origin::Score, ..rule(RuleAction::Deny, scope, 100, 20) };
+        let (own, foreign) = (automatic("acme"), automatic("globex"));
+        let requested = rule(RuleAction::Deny, "acme", 100, 20);
+        let [edge, everywhere] = ["acme/edge", "*"].map(|scope| rule(RuleAction::Suspend, scope, 0, 15));
+        let scopes =
+            |switch, now_ms| [&own, &foreign, &requested].map(|rule| suspended_scope(rule, switch, now_ms));
+        assert_eq!(scopes(&edge, 10), [Some("acme/edge"), None, None]);
+        assert_eq!(scopes(&everywhere, 10), [Some("acme"), Some("globex"), None]);
+        assert_eq!(scopes(&everywhere, 15), [None; 3]);
+        assert_eq!(winners(&[&own, &edge], None, 10).exceptions, [("acme/edge", None)]);
+        assert_eq!(winners(&[&everywhere, &own], None, 10), Winners::default());
+    }
+}

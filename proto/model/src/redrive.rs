@@ -1,0 +1,36 @@
+//! The conditions under which an event can be redriven.
+
+use cybermesh_proto::audit::SeqRange;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::{Class, Code};
+
+use crate::rows::CHUNK_SEQS;
+
+/// The maximum number of redrive attempts for one sequence number.
+pub const ATTEMPTS_MAX: u32 = 5;
+
+/// Returns whether an outcome is final and means neither success nor a duplicate.
+#[must_use]
+pub fn is_rejection(outcome: u16) -> bool {
+    Code::from_number(outcome).is_some_and(|code| {
+        let effective = matches!(
+            code,
+            Code::EventApplied | Code::EventAppliedLate | Code::EventSeqUsed | Code::AgentApplied
+        );
+        code.class() == Class::Final && !effective
+    })
+}
+
+/// Returns whether the closed range contains the event's sequence number as an unused number.
+#[must_use]
+pub fn was_unused(range: &SeqRange, origin: &SignedEvent) -> bool {
+    let event = origin.event();
+    let within = (range.first.get()..=range.last.get()).contains(&event.seq);
+    let here = range.kid == origin.producer() && range.stream == event.stream && within;
+    let offset = event.seq.saturating_sub(1) % CHUNK_SEQS;
+    let used = |bits: &[u8; 128]| {
+        let byte = usize::try_from(offset >> 3).ok().and_then(|at| bits.get(at)).copied().unwrap_or(u8::MAX);
+        byte & (1 << (offset & 7)) != 0
+    };
+    here && !range.bitmap.as_ref().is_some_and(|bitmap| used(&bitmap.0))
+}

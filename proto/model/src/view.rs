@@ -1,0 +1,84 @@
+//! The executor's interface to a store: reads of the state after a block, and the writes that a block
+//! produces.
+//!
+//! The in-memory store and the RocksDB store of the state crate implement [`View`]. A failed read is a local
+//! fault, never the fault of an item. The error aborts the block, and the node halts.
+
+use cybermesh_proto::Height;
+use thiserror::Error;
+
+use crate::rows::keys;
+
+/// A failed read of the state, or a value that the state cannot hold.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum ViewError {
+    /// The store has failed or is damaged, so execution cannot continue.
+    #[error("the state cannot be read: {0}")]
+    Fault(String),
+    /// The executor computed a value beyond the limit of its field, which is a bug. Inside an item, the item ends
+    /// as `executor_fault`. Elsewhere the error aborts the block.
+    #[error("the executor exceeded the limit of {0}")]
+    Bound(&'static str),
+    /// The store has pruned the height, possibly during the read. The store is sound.
+    #[error("height {height} was pruned; the oldest kept one is {oldest}")]
+    Pruned {
+        /// The requested height.
+        height: Height,
+        /// The oldest retained height.
+        oldest: Height,
+    },
+}
+
+/// A key with its value.
+pub type Row = (Vec<u8>, Vec<u8>);
+
+/// The rows after one block.
+pub trait View {
+    /// The value of a key.
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError>;
+
+    /// The first row, in order of the keys' bytes, with `from <= key < below`. Scores have no such order, because it
+    /// would cost a second write for each subject. A store therefore leaves them out.
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError>;
+}
+
+impl<V: View + ?Sized> View for &V {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        (**self).get(key)
+    }
+
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+        (**self).first(from, below)
+    }
+}
+
+/// A state without any row.
+pub struct EmptyView;
+
+impl View for EmptyView {
+    fn get(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        Ok(None)
+    }
+
+    fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>, ViewError> {
+        Ok(None)
+    }
+}
+
+/// Rows to write (`Some`) or delete (`None`). The keys are strictly ascending, and every entry changes its
+/// row.
+pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+
+/// The values that [`Writes`] replace, in the same order. `None` marks a row that did not exist.
+pub type Replaced = Vec<Option<Vec<u8>>>;
+
+impl ViewError {
+    /// The text that ends the error for rows that differ from the tree.
+    pub const DIFFERS: &str = "differ from the tree";
+
+    /// Returns the error for a damaged, missing or extra row of a subtree.
+    #[must_use]
+    pub fn differs(subtree: &[u8]) -> Self {
+        Self::Fault(format!("the rows of the subtree {} {}", keys::describe_subtree(subtree), Self::DIFFERS))
+    }
+}
