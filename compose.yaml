@@ -1,4 +1,5 @@
-# Four validators with their bridges, Apache Kafka, Prometheus and Grafana on one machine. docs/operating/containers.md is the guide.
+# Four validators with their bridges, Apache Kafka, a gateway, a forwarder, Prometheus and Grafana on one machine.
+# docs/operating/containers.md is the guide.
 #
 #   docker compose up --wait             builds the image, creates a chain once, and starts everything
 #   docker compose run --rm cli hello    prints the addresses, the credentials and the first commands
@@ -30,19 +31,20 @@ x-node: &node
   depends_on:
     init: {condition: service_completed_successfully}
 
-# A bridge connects one node with Kafka. Its volume has only a certificate with the role `bridge`, and the addresses.
-x-bridge: &bridge
+# A service between the nodes and Kafka. Its volume is the folder of a client, whose certificate has one role.
+x-client: &client
   <<: *program
   restart: unless-stopped
   mem_limit: 512m
   pids_limit: 512
   environment:
-    CYBERMESH_HOME: /srv/bridge
-  # The node reports the health of its bridge.
-  healthcheck: {disable: true}
+    CYBERMESH_HOME: /srv/client
+  healthcheck:
+    test: [CMD, cybermesh, health, --metrics, "127.0.0.1:7403"]
+    <<: *patience
   depends_on:
     init: {condition: service_completed_successfully}
-    kafka: {condition: service_healthy}
+    topics: {condition: service_completed_successfully}
 
 services:
   # Only this service sees the keys of all nodes. It has no network, and changes nothing once the chain exists.
@@ -63,6 +65,8 @@ services:
       - bridge-2:/srv/cluster/bridge-2
       - bridge-3:/srv/cluster/bridge-3
       - bridge-4:/srv/cluster/bridge-4
+      - gateway:/srv/cluster/gateway
+      - forward:/srv/cluster/forward
       - grafana-password:/srv/cluster/grafana
 
   node-1:
@@ -83,21 +87,32 @@ services:
     ports: ["127.0.0.1:7431:7401", "127.0.0.1:7432:7402"]
 
   bridge-1:
-    <<: *bridge
-    command: [bridge, --node, node-1]
-    volumes: ["bridge-1:/srv/bridge:ro"]
+    <<: *client
+    command: [bridge, --node, node-1, --metrics, "127.0.0.1:7403"]
+    volumes: ["bridge-1:/srv/client:ro"]
   bridge-2:
-    <<: *bridge
-    command: [bridge, --node, node-2]
-    volumes: ["bridge-2:/srv/bridge:ro"]
+    <<: *client
+    command: [bridge, --node, node-2, --metrics, "127.0.0.1:7403"]
+    volumes: ["bridge-2:/srv/client:ro"]
   bridge-3:
-    <<: *bridge
-    command: [bridge, --node, node-3]
-    volumes: ["bridge-3:/srv/bridge:ro"]
+    <<: *client
+    command: [bridge, --node, node-3, --metrics, "127.0.0.1:7403"]
+    volumes: ["bridge-3:/srv/client:ro"]
   bridge-4:
-    <<: *bridge
-    command: [bridge, --node, node-4]
-    volumes: ["bridge-4:/srv/bridge:ro"]
+    <<: *client
+    command: [bridge, --node, node-4, --metrics, "127.0.0.1:7403"]
+    volumes: ["bridge-4:/srv/client:ro"]
+
+  # Signs the plain JSON of the topic ai.anomalies.json.
+  gateway:
+    <<: *client
+    command: [gateway, --config, /srv/settings/gateway.toml, --metrics, "127.0.0.1:7403"]
+    volumes: ["gateway:/srv/client:ro", "./deploy/compose:/srv/settings:ro"]
+  # Writes verified events and rules as JSON.
+  forward:
+    <<: *client
+    command: [forward, --config, /srv/settings/forward.toml, --data, /srv/client/data, --metrics, "127.0.0.1:7403"]
+    volumes: ["forward:/srv/client", "./deploy/compose:/srv/settings:ro"]
 
   # `docker compose run --rm cli status` runs a command as the cluster's administrator. The profile keeps `up` from starting it.
   cli:
@@ -106,12 +121,14 @@ services:
     command: [hello]
     init: true
     working_dir: /srv/cluster
+    environment:
+      CYBERMESH_HOME: /srv/cluster
     healthcheck: {disable: true}
     tmpfs: [/tmp]
     volumes: ["cli:/srv/cluster", "grafana-password:/srv/cluster/grafana:ro"]
 
   kafka:
-    image: apache/kafka:4.1.0
+    image: &kafka apache/kafka:4.1.0
     restart: unless-stopped
     mem_limit: 1g
     environment:
@@ -134,6 +151,7 @@ services:
       KAFKA_LOG_RETENTION_BYTES: 268435456
       KAFKA_LOG_SEGMENT_BYTES: 67108864
       KAFKA_LOG_RETENTION_CHECK_INTERVAL_MS: 30000
+      KAFKA_GROUP_INITIAL_REBALANCE_DELAY_MS: 0
       KAFKA_HEAP_OPTS: -Xmx512m
     healthcheck:
       test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/19092"]
@@ -141,6 +159,21 @@ services:
     # The image declares all three volumes. Without a name, a volume would outlast `down` and then `down -v`.
     volumes: ["kafka:/var/lib/kafka/data", "kafka-config:/mnt/shared/config", "kafka-secrets:/etc/kafka/secrets"]
     ports: ["127.0.0.1:9092:9092"]
+    logging: *logging
+
+  # Creates the JSON topics, and ends. The bridges create all others.
+  topics:
+    image: *kafka
+    command:
+      - bash
+      - -ec
+      - >-
+        for topic in ai.anomalies.json cybermesh.events.json cybermesh.rules.json; do
+        /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092 --create --if-not-exists --topic $$topic
+        --config compression.type=uncompressed; done
+    tmpfs: [/var/lib/kafka/data, /mnt/shared/config, /etc/kafka/secrets]
+    depends_on:
+      kafka: {condition: service_healthy}
     logging: *logging
 
   prometheus:
@@ -193,6 +226,8 @@ volumes:
   bridge-2:
   bridge-3:
   bridge-4:
+  gateway:
+  forward:
   cli:
   kafka:
   kafka-config:

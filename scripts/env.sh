@@ -10,7 +10,7 @@
 CYBERMESH_CACHE=$(realpath -m "${CYBERMESH_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/cybermesh}")
 CYBERMESH_BUILD=$(realpath -m "${CYBERMESH_BUILD:-$CYBERMESH_CACHE/build}")
 LOCKED=${CI:+--locked}
-PY=$CYBERMESH_CACHE/venv-python/bin/python
+export PY=$CYBERMESH_CACHE/venv-python/bin/python
 KEYCLOAK_VERSION=26.7.3
 KEYCLOAK=$CYBERMESH_CACHE/keycloak-quarkus-dist-$KEYCLOAK_VERSION.zip
 # Chromium without its windows runs the tests twice as fast.

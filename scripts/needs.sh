@@ -15,6 +15,7 @@ packages_of() {
         network) lacking ip:iproute2 nft:nftables ;;
         delay) lacking vde_switch:vde-switch wirefilter:vde-wirefilter ;;
         guides) lacking curl jq ping:iputils-ping ;;
+        clients) lacking kcat protoc:protobuf-compiler; any_file /usr/include/google/protobuf/timestamp.proto || echo libprotobuf-dev ;;
         journal) lacking journalctl:systemd ;;
         browser)
             lacking "$CHROMIUM:chromium-headless-shell" node:nodejs npm
@@ -36,7 +37,7 @@ provide() {
     no_download="a download failed; look at $log"
     no_namespaces='allow user namespaces; on Ubuntu, run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0'
     case $1 in
-        cargo-* | helm) sh scripts/tool.sh "$1" >&2 || echo "put $1 on the PATH" ;;
+        cargo-* | helm | grpcurl) sh scripts/tool.sh "$1" >&2 || echo "put $1 on the PATH" ;;
         lints)
             { logged cargo clippy --version && logged cargo fmt --version; } || logged rustup component add clippy rustfmt ||
                 echo 'install clippy and rustfmt' ;;
@@ -64,7 +65,7 @@ provide() {
                 ip address add fd00::1/64 dev lan; nft add table bridge faults; nft add table inet test' ||
                 echo "use a kernel with bridges, IPv6 and nftables, and $no_namespaces" ;;
         root) logged unshare --pid --fork --mount-proc --net true || echo 'run as root, with the right to make namespaces' ;;
-        install | age | softhsm | java | delay | guides | journal | release | packages) ;;
+        install | age | softhsm | java | delay | guides | clients | journal | release | packages) ;;
         *) die "$1 is not a need" 'look at the names in scripts/needs.sh' ;;
     esac
 }

@@ -6,14 +6,17 @@
 E2E='^cybermesh-e2e::e2e '
 TAG="$E2E(.*::)?"
 SHARE_A_BROKER='^cybermesh-(ingest|gateway)::[a-z]+ broker::'
+COMPOSE='::node documents::pages::compose_'
 # Each need of scripts/needs.sh, with the pattern of its tests.
 declare -A NEEDS=(
-    [python]="$TAG(conformance|kit|kafka|forward|console|api|deploy)::|^cybermesh(-forward)? .*ocsf| audit::queries_and_exports"
+    [python]="$TAG(conformance|kit|kafka|forward|console|api|deploy)::|^cybermesh(-forward)? .*ocsf| audit::queries_and_exports|$COMPOSE"
     [go]="${TAG}go::"
-    [age]='::node dev::backups::'
+    [age]="::node dev::backups::|${TAG}install"
     [softhsm]="${TAG}softhsm::|::node (dev::)?tokens::"
     [wasm]="$TAG(console|deploy)::|::node access::console::"
-    [kafka]="$TAG(kafka|forward)::|$SHARE_A_BROKER"
+    [kafka]="$TAG(kafka|forward)::|$SHARE_A_BROKER|$COMPOSE"
+    [clients]=$COMPOSE
+    [grpcurl]=$COMPOSE
     [browser]="$TAG(console|chromium)::"
     [forward]="${TAG}forward::"
     [aws]="${TAG}forward::release::"
@@ -100,5 +103,7 @@ finish_tests() {
     results <"$LOGS/tests.log" | awk '{ printf "%7.1f s  %s %s\n", $(NF - 2), $(NF - 1), $NF }' | sort -u | sort -rn | sed -n 1,20p
     printf '\n'
     sed -n '/^ *Summary \[/,$p' "$LOGS/tests.log"
+    ! grep -q '^error: test run failed' "$LOGS/tests.log" ||
+        echo "The causes are in $LOGS/tests.log. \`make test ONLY=NAME\` repeats a test; NAME is the last word of its line."
     finish "$(sed -n 's/, [0-9]* skipped$//; s/^ *Summary \[[^]]*\] //p' "$LOGS/tests.log")${1:-}"
 }

@@ -3,15 +3,16 @@
 # prebuilt from conda-forge if micromamba, mamba or conda is installed, and is otherwise compiled.
 set -eu
 . "$(dirname "$0")/env.sh"
-name=$1 package=$1 options=
+name=$1 package=$1 options= module=
 
 case $name in
     cargo-deny) version=0.19.0 ;;
     cargo-llvm-cov) version=0.8.5 ;;
     # The updater would add an HTTP client and a TLS library to the build.
     cargo-nextest) version=0.9.132 options='--no-default-features --features default-no-update' ;;
-    helm) version=4.2.0 package=kubernetes-helm ;;
-    *) echo "usage: tool.sh cargo-deny | cargo-llvm-cov | cargo-nextest | helm" >&2; exit 2 ;;
+    helm) version=4.2.0 package=kubernetes-helm module=helm.sh/helm/v4/cmd/helm ;;
+    grpcurl) version=1.9.3 module=github.com/fullstorydev/grpcurl/cmd/grpcurl ;;
+    *) echo "usage: tool.sh cargo-deny | cargo-llvm-cov | cargo-nextest | helm | grpcurl" >&2; exit 2 ;;
 esac
 prefix=$CYBERMESH_CACHE/tools/$name-$version link=$CYBERMESH_CACHE/tools/bin/$name
 
@@ -28,8 +29,8 @@ download() {
 
 compile() {
     echo "compiling $name: some minutes, once; with micromamba on the PATH, it would come prebuilt"
-    if [ "$name" = helm ]; then
-        GOBIN=$prefix/bin go install "helm.sh/helm/v4/cmd/helm@v$version"
+    if [ -n "$module" ]; then
+        GOBIN=$prefix/bin go install "$module@v$version"
         return
     fi
     # A debug build compiles three times faster, and is fast enough.

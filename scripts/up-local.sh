@@ -22,8 +22,8 @@ begin_chain() {
     chmod 700 "$net"
     rm -rf "$net/new"
     (umask 077 && for file in passphrase admin-passphrase; do head -c 24 /dev/urandom | base64 >"$net/$file"; done)
-    "$program" init --dir "$net/new" --partitions 4 --broker 127.0.0.1:9092 --producer det-1 --producer sensor \
-        --tenant acme --operator --policy all \
+    "$program" init --dir "$net/new" --partitions 4 --broker 127.0.0.1:9092 --producer detector --producer sensor \
+        --tenant acme --operator --policy all --policy anomalies \
         --passphrase-file "$net/passphrase" --admin-passphrase-file "$net/admin-passphrase" &&
         mv "$net"/new/* "$net"/ && rmdir "$net/new"
 }
@@ -77,9 +77,8 @@ Four validators, Apache Kafka and Prometheus run on this machine's loopback.
   cybermesh gateway --suricata /var/log/suricata/eve.json --home-network 192.168.0.0/16
   sudo cybermesh agent --join $net/agent.ticket --nftables
   cybermesh rule deny 198.51.100.7 --reason test              block an address; \`rule lift\` ends that
-  cybermesh event sign --help                                 shows an event.json
-  cybermesh event sign event.json --key $net/producers/det-1.key --passphrase-file $net/passphrase --out event.bin
-  kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1 event.bin      produce it
+  cybermesh event sign --help                                 shows an event
+  cybermesh event sign <events.jsonl | kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1
   curl -N -H "authorization: Bearer \$(cat $net/client.token)" http://127.0.0.1:7402/v1/events/stream
   http://127.0.0.1:9090                                       Prometheus
   Ctrl-C stops the cluster; its data stays in deploy/net

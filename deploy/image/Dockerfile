@@ -3,7 +3,7 @@
 
 FROM rust:1.95-slim-bookworm AS build
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends g++ iproute2 libclang1 libssl-dev make maven nftables patchelf pkg-config python3 rsync \
+    && apt-get install -y --no-install-recommends g++ iproute2 libclang1 libssl-dev make maven nftables patchelf pkg-config python3 rsync tzdata \
     && rm -rf /var/lib/apt/lists/* \
     && rustup target add wasm32-unknown-unknown
 # The downloads and the compiled crates stay in Docker's build cache, so a later build compiles only what has changed.

@@ -20,9 +20,11 @@ for file in "$program" /usr/sbin/nft; do LD_PRELOAD='' ldd "$file"; done | while
 done
 # These certificates verify the sinks of `cybermesh forward` and the issuers of tokens. The machine's own CAs stay out.
 cat /usr/share/ca-certificates/mozilla/*.crt >"$image/etc/ssl/certs/ca-certificates.crt"
+# The gateway reads the local times of logs.
+rsync -a --exclude right --exclude posix --exclude localtime /usr/share/zoneinfo "$image/usr/share/"
 install -m 644 LICENSE "$image/usr/share/doc/cybermesh/"
 LD_PRELOAD='' python3 deploy/release/sbom.py "$program" --features aws >"$image/usr/share/doc/cybermesh/sbom.cdx.json"
 echo 'node:x:65532:65532::/srv/node:' >"$image/etc/passwd"
 install -d -m 1777 "$image/tmp"
 # A new volume gets the owner of the folder on which it is first mounted.
-install -d -o 65532 -g 65532 "$image"/srv/{node,bridge,cluster,cluster/{grafana,{node,bridge}-{1..4}}}
+install -d -o 65532 -g 65532 "$image"/srv/{node,client,cluster,cluster/{grafana,gateway,forward,{node,bridge}-{1..4}}}

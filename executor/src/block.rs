@@ -301,8 +301,8 @@ fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) 
         let time_us = ctx.time_us;
         let nonce = ctx.secret.nonce(Purpose::AuditLeaf, height, log.size());
         let leaf = AuditLeaf { version: AuditLeaf::VERSION, previous: *last, height, time_us, entry, nonce };
-        let leaf = encode_canonical(&leaf);
         ctx.records.push(outbound::audit_record(log.size(), &leaf));
+        let leaf = encode_canonical(&leaf);
         *last = leaf_hash(&leaf);
         log.append_hash(*last);
         leaves.push(leaf);

@@ -12,9 +12,8 @@ use cybermesh_model::condition::Facts;
 use cybermesh_model::history::ChangedRule;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::rows::keys;
 use cybermesh_model::rows::{
-    Administrators, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms,
+    Administrators, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms, keys,
 };
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{View, ViewError};

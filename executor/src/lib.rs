@@ -9,7 +9,7 @@
 //!
 //! The crate uses no disk, clock, randomness or floating point. The only time is the time in the block header. Voters
 //! verified the items' signatures before the block was decided. Items run on the calling thread; only
-//! [encoding and hashing](chain::Chain::with_threads) may use more.
+//! [encoding and hashing](cybermesh_model::chain::Chain::with_threads) may use more.
 //!
 //! ```text
 //! block ─▶ expire rules ─▶ items in order ─▶ scores ─▶ logs ─▶ outbox

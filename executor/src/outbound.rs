@@ -10,8 +10,8 @@ use cybermesh_model::rows::{AgentRow, Heads, Logs, RuleRow, Space, keys};
 use cybermesh_model::score::ScoreRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{View, ViewError};
-use cybermesh_proto::audit::Reachability;
-use cybermesh_proto::consensus::{Item, Outbox, OutboxHeads, TopicHeads};
+use cybermesh_proto::audit::{AuditLeaf, Reachability};
+use cybermesh_proto::consensus::{Outbox, OutboxHeads, TopicHeads};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, root_of};
@@ -20,14 +20,13 @@ use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::DELETED;
 use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{Code, Count, DecisionHash, Digest, Epoch, ItemId};
+use prost::Message as _;
 
 use crate::applied::{OutboundBody, OutboundRow};
 use crate::context::{BlockContext, PendingRecord, RecordKey};
 use crate::decoded::{DecodedEvent, subject_of};
 use crate::parallel;
 use crate::state::State;
-
-use prost::Message as _;
 
 /// The protobuf header of a leaf's last field, `event`, with the 32 bytes of an id.
 const EVENT_ID_HEADER: [u8; 2] = [(6 << 3) | 2, 32];
@@ -48,12 +47,6 @@ pub fn partition(key: &[u8], partitions: u32) -> u32 {
     let hash = sha256(&[key]);
     let head = hash.as_bytes().iter().take(8).fold(0_u64, |sum, byte| (sum << 8) | u64::from(*byte));
     head.checked_rem(partitions.into()).and_then(|rest| u32::try_from(rest).ok()).unwrap_or_default()
-}
-
-/// Returns the leaf about a transaction's event, like [`leaf_of_event`].
-#[must_use]
-pub fn leaf_of_item(topic: u16, item: &Item, outcome: u16, decided_at_ms: u64) -> Option<pb::Leaf> {
-    leaf_of_event(topic, &item.event()?, outcome, decided_at_ms)
 }
 
 /// Returns the leaf about an event, without its partition, its number and the message of a denial.
@@ -120,13 +113,8 @@ impl LeafWriter {
             }
             .encode_raw(&mut leaf.value);
         } else {
-            pb::EvidenceRecord {
-                item_id: id(),
-                outcome,
-                item: event.signed.encode(),
-                validator: String::new(),
-            }
-            .encode_raw(&mut leaf.value);
+            pb::EvidenceRecord { item_id: id(), outcome, event: event.signed.encode(), ..Default::default() }
+                .encode_raw(&mut leaf.value);
         }
     }
 
@@ -197,7 +185,8 @@ pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8],
     let record = pb::EvidenceRecord {
         item_id: id.0.as_bytes().to_vec(),
         outcome: Code::EvidenceApplied.number().into(),
-        item: item.to_vec(),
+        event: Vec::new(),
+        offense: item.to_vec(),
         validator: validator.into(),
     };
     let key = key("", validator);
@@ -280,8 +269,11 @@ pub(crate) fn reputation_record(
 }
 
 /// Returns the outbound record for an audit leaf.
-pub(crate) fn audit_record(index: u64, leaf: &[u8]) -> PendingRecord {
-    let value = pb::AuditRecord { index, leaf: leaf.to_vec() }.encode_to_vec();
+pub(crate) fn audit_record(index: u64, leaf: &AuditLeaf) -> PendingRecord {
+    let (kind, facts) = leaf.entry.facts();
+    let at_ms = leaf.time_us.get() / 1000;
+    let value = pb::AuditRecord { index, leaf: encode_canonical(leaf), at_ms, kind: kind.into(), facts }
+        .encode_to_vec();
     PendingRecord::Inline { topic: Topic::Audit, key: key("", ""), value }
 }
 

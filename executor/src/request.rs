@@ -1,5 +1,7 @@
 //! Applies operators' requests to make, approve and lift rules. See `docs/reference/effects.md`, section 7.
 
+use std::sync::Arc;
+
 use cybermesh_model::history::{self, ChangeKind, Person};
 use cybermesh_model::protected::is_wider;
 use cybermesh_model::rows::{Conduct, Held, Origin, Proposal, RuleAction, RuleRow, keys};
@@ -7,8 +9,6 @@ use cybermesh_model::score::ScoreRow;
 use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Code;
-use std::sync::Arc;
-
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
@@ -179,7 +179,7 @@ fn lift(
     let may_lift =
         |row: &RuleRow| row.action == action && !(is_quarantined && row.origin == Origin::Requested);
     let mut lifted = Vec::new();
-    for &origin in Origin::ALL {
+    for origin in Origin::ALL {
         let key = keys::rule(subject, scope, origin, action.into());
         if let Some(row) = ctx.state.get::<RuleRow>(&key)?.filter(|row| may_lift(row)).cloned() {
             rule::lift(ctx, &row, why)?;

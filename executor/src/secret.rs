@@ -7,8 +7,7 @@
 use cybermesh_model::rows::{Row, Space};
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::hash::{sha256, tagged};
-use cybermesh_proto::wire::Fixed;
-use cybermesh_proto::wire::Wire;
+use cybermesh_proto::wire::{Fixed, Wire};
 use cybermesh_proto::{Digest, Height};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 

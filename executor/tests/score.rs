@@ -397,6 +397,6 @@ fn malformed_row_is_refused() {
     let mut too_many = valid;
     too_many.contributors = (0..65).map(|number| producer(number, "t")).collect();
     assert!(refused(&too_many));
-    assert_eq!(ReviewStatus::try_from(4), Err("unknown review status of a finding"));
+    assert_eq!(ReviewStatus::try_from(4), Err("unknown ReviewStatus"));
     assert!(encode_canonical(&ScoreRow::default()).len() < ScoreRow::BYTES_MAX);
 }

@@ -6,10 +6,9 @@ use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_ingest::relay::{
     Effect, HeightRecords, Input, OutboxReader, Position, Relay, Resume, Start, StoreReadError,
 };
-use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::commits::{CommitsRecord, decode_value, encode_value};
 use cybermesh_proto::consensus::{Decision, EpochChange, OutboxHeads};
 use cybermesh_proto::receipt::DecisionProof;
-use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Digest, Epoch, Height, PROTOCOL_VERSION};
 use cybermesh_verify::{Partition, RecordStatus};
 
@@ -102,10 +101,10 @@ fn certified_commits_record_that_contradicts_the_node_is_refused() {
     let (commits, outbox) = (chain.topics.commits(), chain.up_to(chain.height()));
     for forge in forgeries {
         let mut relay = relay(&chain, start(&chain));
-        let mut forged: CommitsRecord = decode_canonical(&chain.record(commits, 1).unwrap().value).unwrap();
+        let mut forged: CommitsRecord = decode_value(&chain.record(commits, 1).unwrap().value).unwrap();
         forge(&mut forged.decision);
         forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
-        read(&chain, &mut relay, commits, 0, encode_canonical(&forged));
+        read(&chain, &mut relay, commits, 0, encode_value(&forged));
         assert_eq!(settle(&chain, &mut relay, &outbox), Ok(1));
         read_all(&chain, &mut relay, true);
         read_all(&chain, &mut relay, false);
@@ -122,11 +121,11 @@ fn retired_keys_prove_no_later_height_although_kafka_lacks_their_epoch_change() 
     let head = chain.heads()[&commits];
     let saved = [(commits, Position { seq: head - 1, offset: Some(0) })].into();
     let mut relay = relay(&chain, Start { saved, ..start(&chain) });
-    let mut forged: CommitsRecord = decode_canonical(&chain.record(commits, head).unwrap().value).unwrap();
+    let mut forged: CommitsRecord = decode_value(&chain.record(commits, head).unwrap().value).unwrap();
     forged.decision.height = end.next();
     forged.decision.next_validator_set_hash = forged.decision.validator_set_hash;
     forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
-    read(&chain, &mut relay, commits, 0, encode_canonical(&forged));
+    read(&chain, &mut relay, commits, 0, encode_value(&forged));
     assert_eq!(settle(&chain, &mut relay, &chain.up_to(end)), Ok(1));
     assert_eq!(relay.present()[&commits], head - 1);
 }
@@ -213,10 +212,10 @@ fn certified_upgrade_stops_an_old_bridge_but_the_claim_of_a_record_does_not() {
     read(&chain, &mut relay, commits, 0, claim);
     assert_eq!(settle(&chain, &mut relay, &outbox), Ok(1));
 
-    let mut upgrade: EpochChange = decode_canonical(&chain.record(epochs, 1).unwrap().value).unwrap();
+    let mut upgrade: EpochChange = decode_value(&chain.record(epochs, 1).unwrap().value).unwrap();
     upgrade.decision.next_protocol_version = PROTOCOL_VERSION + 1;
     upgrade.certificate = certificate(&upgrade.decision);
-    let entered = old.records().check(epochs, 0, encode_canonical(&upgrade), &AcceptAll).unwrap();
+    let entered = old.records().check(epochs, 0, encode_value(&upgrade), &AcceptAll).unwrap();
     assert_eq!(entered.status, RecordStatus::Next);
     let newest = chain.record(commits, chain.heads()[&commits]).unwrap().value.clone();
     read(&chain, &mut old, commits, 0, newest);

@@ -1,14 +1,15 @@
 //! Verifies saved topics from the genesis alone. The verifier must report removed, altered, moved, repeated
 //! and forged records.
 
-use crate::common::chain::{Chain, certificate};
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::commits::{CommitsRecord, decode_value, encode_value};
 use cybermesh_proto::consensus::{EpochChange, OutboxHeads};
 use cybermesh_proto::receipt::DecisionProof;
-use cybermesh_proto::wire::{List, decode_canonical, encode_canonical};
+use cybermesh_proto::wire::List;
 use cybermesh_proto::{Code, Count, Epoch};
 use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordStatus, RecordVerifier};
+
+use crate::common::chain::{Chain, certificate};
 
 /// A problem at an offset: a duplicate, a gap after a sequence number, or a refusal.
 type Finding = (Partition, u64, Result<Option<u64>, Code>);
@@ -138,11 +139,11 @@ fn a_commits_record_of_an_epoch_that_never_begins_does_not_stop_the_reading_of_c
     let saved = Saved::new();
     let commits = saved.chain.topics.commits();
     let genuine = &saved.topics.iter().find(|(one, _)| *one == commits).unwrap().1[0];
-    let mut forged: CommitsRecord = decode_canonical(genuine).unwrap();
+    let mut forged: CommitsRecord = decode_value(genuine).unwrap();
     forged.decision.epoch = Epoch::new(99);
     let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
     let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, [], 10_000);
-    records.push(commits, 0, encode_canonical(&forged));
+    records.push(commits, 0, encode_value(&forged));
     for offset in 1.. {
         if !records.has_capacity(commits) {
             break;
@@ -185,8 +186,8 @@ fn unproven_records_are_limited_in_bytes_and_queried_by_offset() {
 /// Forges the next commits record with the retired keys of the first epoch, and expects its refusal.
 fn assert_refuses_retired_keys(saved: &mut Saved, records: &mut RecordVerifier) {
     let commits = saved.chain.topics.commits();
-    let first: CommitsRecord = decode_canonical(&saved.of(commits)[1]).unwrap();
-    let last: CommitsRecord = decode_canonical(saved.of(commits).last().unwrap()).unwrap();
+    let first: CommitsRecord = decode_value(&saved.of(commits)[1]).unwrap();
+    let last: CommitsRecord = decode_value(saved.of(commits).last().unwrap()).unwrap();
     assert!(first.decision.epoch < last.decision.epoch);
     let mut heads = last.heads.0.into_vec();
     let own = heads.iter_mut().find(|one| one.topic == commits.topic).unwrap();
@@ -196,7 +197,7 @@ fn assert_refuses_retired_keys(saved: &mut Saved, records: &mut RecordVerifier) 
     decision.outbox.heads_hash = heads.hash();
     let forged =
         CommitsRecord { decision_proof: DecisionProof::Certificate(certificate(&decision)), decision, heads };
-    records.push(commits, 999, encode_canonical(&forged));
+    records.push(commits, 999, encode_value(&forged));
     let read = records.poll(&AcceptAll);
     assert!(
         matches!(&read[..], [CheckedRecord { status: RecordStatus::Refused(refusal), .. }] if refusal.code == Code::RecordOrder),
@@ -243,7 +244,7 @@ fn retired_keys_cannot_rewrite_history_after_a_restart() {
 fn retired_keys_cannot_extend_the_history_before_a_snapshot() {
     let mut saved = Saved::new();
     let commits = saved.chain.topics.commits();
-    let last: CommitsRecord = decode_canonical(saved.of(commits).last().unwrap()).unwrap();
+    let last: CommitsRecord = decode_value(saved.of(commits).last().unwrap()).unwrap();
     let mut records = resumed(&mut saved);
     records.trust_heads(last.decision.height, last.heads);
     assert_refuses_retired_keys(&mut saved, &mut records);
@@ -253,24 +254,24 @@ fn retired_keys_cannot_extend_the_history_before_a_snapshot() {
 fn retired_keys_cannot_extend_their_epoch_before_its_end_is_published() {
     let mut saved = Saved::new();
     let (commits, epochs) = (saved.chain.topics.commits(), saved.chain.topics.epochs());
-    let end = decode_canonical::<EpochChange>(&saved.of(epochs)[0]).unwrap().decision;
-    let mut forged: CommitsRecord = decode_canonical(&saved.of(commits)[1]).unwrap();
+    let end = decode_value::<EpochChange>(&saved.of(epochs)[0]).unwrap().decision;
+    let mut forged: CommitsRecord = decode_value(&saved.of(commits)[1]).unwrap();
     forged.decision.height = end.height.next();
     forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
     let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
     let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, [], 10_000);
     records.trust_end(&end);
-    records.push(commits, 0, encode_canonical(&forged));
+    records.push(commits, 0, encode_value(&forged));
     let status = records.poll(&AcceptAll).remove(0).status;
     assert!(
         matches!(&status, RecordStatus::Refused(one) if one.code == Code::ReceiptEpochEnded),
         "{status:?}"
     );
 
-    let mut forged: EpochChange = decode_canonical(&saved.of(epochs)[0]).unwrap();
+    let mut forged: EpochChange = decode_value(&saved.of(epochs)[0]).unwrap();
     forged.decision.height = end.height.next();
     forged.certificate = certificate(&forged.decision);
-    records.push(epochs, 0, encode_canonical(&forged));
+    records.push(epochs, 0, encode_value(&forged));
     let status = records.poll(&AcceptAll).remove(0).status;
     assert!(
         matches!(&status, RecordStatus::Refused(one) if one.code == Code::ReceiptEpochChangeFork),
@@ -283,7 +284,7 @@ fn retired_keys_cannot_extend_their_epoch_before_its_end_is_published() {
 fn trusted_heads_refuse_exactly_the_old_records_above_them() {
     let mut saved = Saved::new();
     let (commits, busy) = (saved.chain.topics.commits(), saved.busy());
-    let mut commit = |index: usize| decode_canonical::<CommitsRecord>(&saved.of(commits)[index]).unwrap();
+    let mut commit = |index: usize| decode_value::<CommitsRecord>(&saved.of(commits)[index]).unwrap();
     let (early, late) = (commit(1), commit(4));
     let first_refused = |height, heads| {
         let from = saved.chain.topics.partitions().map(|one| (one, Some(0)));
@@ -324,10 +325,10 @@ fn early_copy_of_a_commits_record_does_not_excuse_a_false_proof() {
     let mut saved = Saved::new();
     let commits = saved.chain.topics.commits();
     let records = saved.of(commits);
-    let mut forged: CommitsRecord = decode_canonical(&records[1]).unwrap();
-    forged.decision_proof = decode_canonical::<CommitsRecord>(&records[0]).unwrap().decision_proof;
+    let mut forged: CommitsRecord = decode_value(&records[1]).unwrap();
+    forged.decision_proof = decode_value::<CommitsRecord>(&records[0]).unwrap().decision_proof;
     records.insert(0, records[1].clone());
-    records.insert(2, encode_canonical(&forged));
+    records.insert(2, encode_value(&forged));
     let (findings, behind) = saved.check();
     assert!(matches!(findings[..], [(_, 0, Ok(Some(0))), (_, 2, Err(_))]), "{findings:?}");
     assert_eq!(behind, []);

@@ -32,10 +32,11 @@ use cybermesh_server::access::{AccessSettings, Credential, Identity, Table, api_
 use cybermesh_server::api::Shared;
 use cybermesh_server::audit::{Log, Recorder, Rotation, run_writer};
 use prometheus::{IntCounter, Registry};
-use test_node::Node;
-use test_node::rights::grant;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
+
+use test_node::Node;
+use test_node::rights::grant;
 
 const PRINCIPALS: usize = 4096;
 const DECISIONS: usize = 20_000;

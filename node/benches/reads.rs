@@ -30,9 +30,10 @@ use cybermesh_server::api::http::{AnsweringNode, bind, serve};
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_state::MemoryBudget;
 use prost::Message as _;
-use test_node::Node;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+
+use test_node::Node;
 
 /// The number of events per block.
 const BLOCK: u64 = 1000;

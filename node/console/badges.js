@@ -103,10 +103,11 @@ export function completeness({ proof, reason: cause, value: { as_of } }, content
   if (cause === 'no-verifier') return `Without the verifier, the list of ${content} may be incomplete.`;
   const claim = `The list of ${content} ${proof === 'verified' ? 'is proven complete for' : 'covers'}`;
   const { tenants, all_tenants: all } = as_of;
-  if (all) return `${claim} all tenants.`;
+  const refused = as_of.withheld.length > 0 ? ` The node has refused ${listed(as_of.withheld)}.` : '';
+  if (all) return `${claim} all tenants.${refused}`;
   const none = content === 'rules' ? 'the rules that bind everybody' : 'no tenant';
   const own = tenants.length === 0 ? none : `${tenants.length === 1 ? 'tenant' : 'tenants'} ${listed(tenants)}`;
-  return `${claim} ${own}. It leaves out the ${content} of other tenants.`;
+  return `${claim} ${own}. It leaves out the ${content} of other tenants.${refused}`;
 }
 
 /** Returns a notice about the standing kill switches. @param {Rule[]} first @param {string} [about] Limits the counted rules. */

@@ -29,11 +29,6 @@ function csvCell(value) {
   return `"${/^\s*[=+\-@＝＋－＠]/.test(text) ? "'" : ''}${text.replaceAll('"', '""')}"`;
 }
 
-/** @param {unknown[]} row */
-function jsonLine(row) {
-  return `${JSON.stringify(Object.fromEntries(COLUMNS.map((name, index) => [name, row[index]])))}\n`;
-}
-
 /**
  * Fetches the pages of a search and saves them as one file. The result says what the file contains.
  * @param {View} view @param {Query} filter @param {'csv' | 'jsonl'} format
@@ -45,10 +40,12 @@ export async function exportEvents({ api, signal }, filter, format) {
   let completeSince = null;
   for (let pages = 0; pages < PAGES_MAX && rows.length < EVENTS_MAX && page?.next_page_token !== null; pages++) {
     page = /** @type {EventList} */ (await api.json('/v1/events', { ...filter, page_token: page?.next_page_token, page_size: Math.min(1000, EVENTS_MAX - rows.length) }, signal));
-    rows.push(...page.events.map(values));
+    rows.push(...page.events);
     completeSince = page.as_of.complete_since ?? completeSince;
   }
-  const lines = format === 'csv' ? [COLUMNS, ...rows.map((row) => row.map(csvCell))].map((cells) => `${cells.join(',')}\r\n`) : rows.map(jsonLine);
+  const lines = format === 'csv'
+    ? [COLUMNS, ...rows.map((row) => values(row).map(csvCell))].map((cells) => `${cells.join(',')}\r\n`)
+    : rows.map((row) => `${JSON.stringify(row)}\n`);
   const file = URL.createObjectURL(new Blob(lines, { type: 'application/octet-stream' }));
   signal.addEventListener('abort', () => URL.revokeObjectURL(file));
   h('a', { href: file, download: `events.${format}` }).click();

@@ -74,14 +74,14 @@ export async function search(api, text) {
   const { kind, value, certain } = guessSubject(text);
   if (certain) return href(['subject', kind, value]);
   const exists = (/** @type {Record<string, string>} */ query) =>
-    api.json('/v1/events', { ...query, limit: 1 }).then((found) => found.events?.length > 0, (error) => {
+    api.json('/v1/events', { ...query, page_size: 1 }).then((found) => found.events?.length > 0, (error) => {
       if (error instanceof ApiError && (error.status === 400 || error.status === 403)) return false;
       throw error;
     });
   try {
     if (await exists({ correlation_id: text })) return href(['case', text]);
     for (const candidate of new Set([kind, 'user', 'host', 'service', 'process', 'device'])) {
-      if (await exists({ kind: candidate, value })) return href(['subject', candidate, value]);
+      if (await exists({ kind: candidate, subject: value })) return href(['subject', candidate, value]);
     }
   } catch (error) {
     // The subject page reports why the node does not answer.

@@ -10,4 +10,5 @@ pub const POLICIES: &[(&str, &str)] = &[
     ("fail2ban", include_str!("../../deploy/policies/fail2ban.yaml")),
     ("crowdsec", include_str!("../../deploy/policies/crowdsec.yaml")),
     ("ocsf", include_str!("../../deploy/policies/ocsf.yaml")),
+    ("anomalies", include_str!("../../deploy/policies/anomalies.yaml")),
 ];

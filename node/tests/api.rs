@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use crate::test_node::{Node, endpoint_at, serve_grpc};
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, Client, ClientError, Endpoint, send};
 use cybermesh_engine::{NodeState, Submitter};
@@ -16,6 +15,8 @@ use cybermesh_proto::{ChainId, Code, DecisionHash, Epoch, Height, ItemId};
 use cybermesh_verify::Assurance;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
+
+use crate::test_node::{Node, endpoint_at, serve_grpc};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

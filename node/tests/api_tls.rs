@@ -2,8 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::test_node;
-use crate::test_node::{Node, endpoint_at};
 use cybermesh_client::{Channels, Client};
 use cybermesh_proto::Code;
 use cybermesh_proto::access::Grant;
@@ -13,6 +11,9 @@ use cybermesh_server::api::{bind, serve};
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::tls::TlsSettings;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+
+use crate::test_node;
+use crate::test_node::{Node, endpoint_at};
 
 /// Writes a new CA and a certificate for `127.0.0.1` and `cert:NAME` to files.
 fn identity(folder: &Path, name: &str) -> TlsSettings {

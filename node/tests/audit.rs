@@ -118,7 +118,8 @@ async fn verify_names_the_first_wrong_line_or_report() {
     // Without a quorum the node cannot report yet, so its first report covers at least ten lines.
     cluster.local.start(0).unwrap();
     for number in 0..10 {
-        until("the API", || (cluster.get(0, &format!("/v1/status?n={number}")).0 == 200).then_some(())).await;
+        until("the API", || (cluster.get(0, &format!("/v1/identity?n={number}")).0 == 200).then_some(()))
+            .await;
     }
     until("ten lines", || cluster.get(0, "/v1/audit").1["size"].as_u64().filter(|size| *size >= 10)).await;
     cluster.local.start_all().unwrap();

@@ -218,7 +218,7 @@ async fn lone_bridge_takes_over_all_partitions_and_its_positions_reach_the_node(
                 assert!(wait.goes_on().await, "the bridge reports no progress");
             }
         };
-        bridge::run(channel.clone(), Settings { connection }, is_reported).await.unwrap();
+        bridge::run(channel.clone(), Settings { connection, ready: None }, is_reported).await.unwrap();
 
         assert_eq!(are_final(&channel, names).await.unwrap(), [true, true]);
         let first = Call::begin(&channel).await.until(|_| true).await.unwrap().remove(0);

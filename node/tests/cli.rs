@@ -12,6 +12,8 @@ use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::wire::encode_canonical;
 use serde_json::Value;
 
+use crate::common::as_read;
+
 const PASSPHRASE: &str = "four words at least please";
 
 struct Home {
@@ -132,10 +134,10 @@ fn a_short_passphrase_is_refused() {
 fn a_signed_event_is_verified_and_shown() {
     let home = Home::new();
     home.with_event();
-    let verified = home.json(&["event", "verify", "event.bin", "--key", "det-1.key.pub"]);
+    let verified = as_read(&home.run(&["event", "verify", "event.bin", "--key", "det-1.key.pub"]).stdout);
     assert!(verified["result"].as_str().unwrap().starts_with("verified: event "));
-    assert_eq!(verified["signatures"], serde_json::json!(["Ed25519", "ML-DSA-44"]));
-    let shown = home.json(&["event", "show", "event.bin"]);
+    assert_eq!(verified["signatures"], "Ed25519 and ML-DSA-44");
+    let shown = as_read(&home.run(&["event", "show", "event.bin"]).stdout);
     assert!(shown["result"].as_str().unwrap().starts_with("not verified: event "));
     assert_eq!(shown["subject"], "ip 203.0.113.9");
 }
@@ -196,7 +198,7 @@ fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
     assert!(stderr(&sign).contains("confidence_bp"));
     home.draft("event.json", r#""seq": 1, "confidence_bp": 9000"#);
     assert!(stderr(&sign).contains("--force"));
-    assert_eq!(home.json(&["event", "show", "event.bin"])["confidence"], 0);
+    assert_eq!(home.json(&["event", "show", "event.bin"])["confidence_bp"], 0);
     assert_eq!(stderr(&force), "");
     let signed = home.json(&force);
     assert_eq!((&signed["file"], &signed["seq"]), (&"event.bin".into(), &1.into()));

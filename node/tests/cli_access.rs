@@ -6,12 +6,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use crate::common::{Workspace, run};
 use cybermesh_e2e::launch;
 use cybermesh_proto::genesis::Reach;
 use cybermesh_server::home::{FirstClient, NodePlan, ProducerPlan};
 use cybermesh_support::Wait;
 use serde_json::{Value, json};
+
+use crate::common::{Workspace, run};
 
 pub(crate) const ONE_KEY: &str = "--key administrators/admin-1.key";
 pub(crate) const TWO_KEYS: &str = "--key administrators/admin-1.key --key administrators/admin-2.key";
@@ -78,6 +79,14 @@ impl Cluster {
         answer
     }
 
+    /// Returns the text of an answer, as a person reads it.
+    pub(crate) fn read(&self, line: &str) -> Value {
+        crate::common::as_read(
+            &run(&self.nodes.folder, &Vec::from_iter(line.split(' ')), &[("CYBERMESH_NODE", "node-1")])
+                .stdout,
+        )
+    }
+
     /// Checks that the command ends with the exit code for access, and with this code.
     #[track_caller]
     pub(crate) fn denied(&self, line: &str, code: &str) {
@@ -132,8 +141,8 @@ fn administrators_manage_credentials_roles_and_grants() {
 }
 
 fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
-    cluster.change("auth register det --role producer --tenant acme --out det.token");
-    assert_eq!(fs::metadata(cluster.path("det.token")).unwrap().permissions().mode() & 0o777, 0o600);
+    cluster.change("auth register det --role producer --tenant acme");
+    assert_eq!(fs::metadata(cluster.path("det/client.token")).unwrap().permissions().mode() & 0o777, 0o600);
     for (seq, clearance) in [(1, 0), (2, 1)] {
         let event = json!({
             "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "seq": seq, "clearance": clearance,
@@ -142,16 +151,16 @@ fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
         fs::write(cluster.path("event.json"), event.to_string()).unwrap();
         cluster.ok(&format!("event sign event.json --key producers/det-1.key --out {seq}.bin"));
     }
-    assert_eq!(cluster.ok("event send 1.bin --token-file det.token")["outcome"], "event.applied");
-    cluster.denied("event send 2.bin --token-file det.token", "authz.deny.limits");
+    assert_eq!(cluster.ok("event send 1.bin --token-file det/client.token")["outcome"], "event.applied");
+    cluster.denied("event send 2.bin --token-file det/client.token", "authz.deny.limits");
     for command in
         ["rule list", "auth list", "authz role list", "gov list", "audit list", "state show ip 203.0.113.7"]
     {
-        cluster.denied(&format!("{command} --token-file det.token"), "authz.deny.permission");
+        cluster.denied(&format!("{command} --token-file det/client.token"), "authz.deny.permission");
     }
-    cluster.exits(4, "peers list --token-file det.token");
+    cluster.exits(4, "peers list --token-file det/client.token");
     // The client has only the CA certificate and the token.
-    let alone = cluster.ok("auth verify --token-file det.token --tls-authority client/ca.crt");
+    let alone = cluster.ok("auth verify --token-file det/client.token --tls-authority client/ca.crt");
     assert_eq!(
         (&alone["principal"], &alone["permissions"]),
         (&json!("key:det"), &json!(["chain", "submit"]))
@@ -161,7 +170,8 @@ fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
 fn signer_begins_above_the_numbers_of_the_chain(cluster: &mut Cluster) {
     let config = "network = 'cybermesh'\ntenant = 'acme'\n[[source]]\nsocket = 'signer.sock'\nnumber = 0";
     fs::write(cluster.path("gateway.toml"), config).unwrap();
-    let line = "gateway --config gateway.toml --key producers/det-1.key --token-file det.token --node node-1";
+    let line =
+        "gateway --config gateway.toml --key producers/det-1.key --token-file det/client.token --node node-1";
     let stderr = cluster.spawn(line, Stdio::piped()).stderr.take().unwrap();
     let first = BufReader::new(stderr)
         .lines()
@@ -172,20 +182,20 @@ fn signer_begins_above_the_numbers_of_the_chain(cluster: &mut Cluster) {
 }
 
 fn agent_reads_rules_without_their_events(cluster: &Cluster) {
-    let key = cluster.change("auth register firewall --role agent --tenant acme")["api_key"].clone();
+    let key = cluster.change("auth register firewall --role agent --tenant acme --out -")["api_key"].clone();
     let token = [("CYBERMESH_TOKEN", key.as_str().unwrap())];
     cluster.ok("rule deny 198.51.100.7 --reason test");
     assert_eq!(cluster.ask("auth verify", &token).1["principal"], "key:firewall");
-    assert_eq!(cluster.ask("rule list", &token).1["result"], "1 active rule");
-    assert_eq!(cluster.ask("rule list --tenant acme", &token).1["result"], "1 active rule");
-    cluster.change("auth register other --role agent --tenant globex --out other.token");
-    let foreign = cluster.ok("rule list --token-file other.token");
+    assert_eq!(cluster.ask("rule list", &token).1["rules"][0]["value"], "198.51.100.7");
+    assert_eq!(cluster.ask("rule list --tenant acme", &token).1["rules"][0]["value"], "198.51.100.7");
+    cluster.change("auth register other --role agent --tenant globex");
+    let foreign = cluster.read("rule list --token-file other/client.token");
     assert_eq!(
         (&foreign["result"], &foreign["complete_for"]),
         (&json!("0 active rules"), &json!("tenant globex"))
     );
-    cluster.denied("rule list --tenant acme --token-file other.token", "authz.deny.limits");
-    assert_eq!(cluster.ask("rule explain 198.51.100.7", &token).1["result"], "ip 198.51.100.7 is blocked");
+    cluster.denied("rule list --tenant acme --token-file other/client.token", "authz.deny.limits");
+    assert_eq!(cluster.ask("rule explain 198.51.100.7", &token).1["summary"], "ip 198.51.100.7 is blocked");
     assert_eq!(cluster.ask("status", &token).1["nodes"][0]["node"], "node-1");
 }
 
@@ -197,46 +207,50 @@ fn ticket_takes_an_agent_through_tls(cluster: &mut Cluster) {
         Stdio::inherit(),
     );
     cluster.ok("rule coverage 198.51.100.8 --wait 120s");
-    assert_eq!(cluster.ok("rule list")["result"], "2 active rules");
+    assert_eq!(cluster.read("rule list")["result"], "2 active rules");
     for (line, result) in
         [("agent list", "0 agents"), ("agent tickets", "0 tickets"), ("rule list", "0 active rules")]
     {
-        assert_eq!(cluster.ok(&format!("{line} --token-file other.token"))["result"], result);
-        cluster.denied(&format!("{line} --scope acme/edge --token-file other.token"), "authz.deny.limits");
+        assert_eq!(cluster.read(&format!("{line} --token-file other/client.token"))["result"], result);
+        cluster.denied(
+            &format!("{line} --scope acme/edge --token-file other/client.token"),
+            "authz.deny.limits",
+        );
     }
-    cluster.denied("agent show acme/edge/fra --token-file other.token", "authz.deny.limits");
+    cluster.denied("agent show acme/edge/fra --token-file other/client.token", "authz.deny.limits");
 }
 
 fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
-    let accepted = |file: &str| cluster.ask(&format!("auth verify --token-file {file}.token"), &[]).0 == 0;
-    cluster.change("auth renew det --overlap --out second.token");
+    let accepted =
+        |file: &str| cluster.ask(&format!("auth verify --token-file {file}/client.token"), &[]).0 == 0;
+    cluster.change("auth renew det --overlap --out second");
     assert!(accepted("det") && accepted("second"));
-    cluster.change("auth renew det --keep-only second.token");
+    cluster.change("auth renew det --keep-only second/client.token");
     assert!(!accepted("det") && accepted("second"));
-    cluster.exits(2, &format!("auth renew det --keep-only det.token {TWO_KEYS}"));
-    cluster.change("auth renew key:det --out third.token");
+    cluster.exits(2, &format!("auth renew det --keep-only det/client.token {TWO_KEYS}"));
+    cluster.change("auth renew key:det --out third");
     assert!(!accepted("second") && accepted("third"));
     assert_eq!(cluster.ok(&format!("auth revoke det {ONE_KEY}"))["outcome"], "governance.applied");
-    cluster.denied("validators list --token-file third.token", "authn.deny.api_key");
-    cluster.exits(4, "status --token-file third.token");
+    cluster.denied("validators list --token-file third/client.token", "authn.deny.api_key");
+    cluster.exits(4, "status --token-file third/client.token");
     cluster.denied("authz check key:det --permission chain", "authn.deny.api_key");
 
     cluster.change("authz grant key:det --role viewer --tenant acme");
-    for option in ["--overlap", "--keep-only third.token"] {
+    for option in ["--overlap", "--keep-only third/client.token"] {
         cluster.exits(2, &format!("auth renew det {option} {TWO_KEYS}"));
     }
     assert!(!accepted("third"), "no other change restores a revoked key");
-    cluster.change("auth renew det --out fourth.token");
+    cluster.change("auth renew det --out fourth");
     assert!(!accepted("third") && accepted("fourth"));
 }
 
 fn client_that_replaces_its_own_key_keeps_the_new_one(cluster: &Cluster) {
-    cluster.change("auth register ops --role administrator --tenant * --out ops.token");
+    cluster.change("auth register ops --role administrator --tenant *");
     // The old key usually cannot read the outcome of its own replacement.
-    let line = format!("auth renew ops --out ops-2.token --token-file ops.token {TWO_KEYS}");
+    let line = format!("auth renew ops --out ops-2 --token-file ops/client.token {TWO_KEYS}");
     let (exit, answer) = cluster.ask(&line, &[]);
     assert!(matches!(exit, 0 | 3), "{answer}");
-    cluster.ok("auth list --token-file ops-2.token");
+    cluster.ok("auth list --token-file ops-2/client.token");
 }
 
 fn certificate_is_revoked_and_renewed_at_once(cluster: &Cluster) {
@@ -252,13 +266,13 @@ fn certificate_is_revoked_and_renewed_at_once(cluster: &Cluster) {
     cluster.denied(&with("bob", "auth verify"), "authn.deny.principal_revoked");
 
     cluster.change("auth register alice --ca administrators/ca.key --role viewer --tenant acme");
-    cluster.ok(&with("alice", "validators list"));
+    cluster.ok(&with("alice/client", "validators list"));
     cluster.ok(&format!("auth revoke cert:alice {ONE_KEY}"));
-    cluster.denied(&with("alice", "validators list"), "authn.deny.principal_revoked");
+    cluster.denied(&with("alice/client", "validators list"), "authn.deny.principal_revoked");
     // The new certificate begins in the second after the revocation. An earlier start would never be accepted.
     cluster.ok("auth renew alice --ca administrators/ca.key --out alice-2");
-    cluster.until(&with("alice-2", "validators list"));
-    cluster.denied(&with("alice", "validators list"), "authn.deny.principal_revoked");
+    cluster.until(&with("alice-2/client", "validators list"));
+    cluster.denied(&with("alice/client", "validators list"), "authn.deny.principal_revoked");
 }
 
 fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
@@ -308,9 +322,10 @@ fn mistakes_change_nothing(cluster: &Cluster) {
     for (exit, line) in [
         (2, "auth register firewall --role agent --tenant acme"),
         (5, "auth register new --role raeder --tenant acme"),
-        (2, "auth register new --role viewer --tenant acme --out new.token --key other.key"),
+        (2, "auth register new --role viewer --tenant acme --key other.key"),
         (5, "auth register new --ca missing.key --role viewer --tenant acme"),
         (2, "auth renew cert:alice"),
+        (2, "auth register new --role producer --tenant * --signs"),
         (5, "auth revoke key:firewal"),
         (5, "authz grant key:firewal --role viewer --tenant acme"),
         (2, "authz role create viewer --permissions chain"),
@@ -319,7 +334,7 @@ fn mistakes_change_nothing(cluster: &Cluster) {
     }
     let without_kind = run(&cluster.nodes.folder, &["audit", "list", "--principal", "firewall"], &[]);
     assert_eq!(without_kind.status.code(), Some(2));
-    assert!(!cluster.path("new.token").exists());
+    assert!(!cluster.path("new/client.token").exists());
     assert_eq!(cluster.ok("auth list")["principals"], before);
 }
 
@@ -342,7 +357,7 @@ grants:
     assert_eq!(cluster.ok(&apply)["result"], "applied: set 2 roles and 3 principals");
     assert_eq!(cluster.ok(&apply)["result"], "nothing to change");
     assert_eq!(
-        cluster.ok("auth verify --token-file fourth.token")["permissions"],
+        cluster.ok("auth verify --token-file fourth/client.token")["permissions"],
         json!(["chain", "events"])
     );
     cluster.denied("authz check user:corp/dana --permission chain", "authz.deny.permission");
@@ -366,10 +381,10 @@ fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
     let genesis = cluster.ok("auth suspend key:firewall --proposal unused.gov")["chain"].clone();
     for principal in ["cert:client", "key:det", "key:ops"] {
         let (exit, answer) =
-            cluster.ask(&format!("auth revoke {principal} --token-file ops-2.token {ONE_KEY}"), &[]);
+            cluster.ask(&format!("auth revoke {principal} --token-file ops-2/client.token {ONE_KEY}"), &[]);
         assert!(matches!(exit, 0 | 3), "{answer}");
     }
-    cluster.exits(4, &format!("auth resume key:ops --token-file ops-2.token {TWO_KEYS}"));
+    cluster.exits(4, &format!("auth resume key:ops --token-file ops-2/client.token {TWO_KEYS}"));
 
     cluster.nodes.kill(0).unwrap();
     let NodePlan { grpc, http, .. } = cluster.nodes.nodes[0].plan;
@@ -383,8 +398,8 @@ fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
     let local = format!("--node {grpc} --genesis {}", genesis.as_str().unwrap());
     cluster.until(&format!("auth list {local}"));
     cluster.change(&format!("auth resume key:det key:ops {local}"));
-    cluster.ok(&format!("auth list --token-file ops-2.token {local}"));
-    cluster.ok(&format!("validators list --token-file fourth.token {local}"));
+    cluster.ok(&format!("auth list --token-file ops-2/client.token {local}"));
+    cluster.ok(&format!("validators list --token-file fourth/client.token {local}"));
 }
 
 #[test]

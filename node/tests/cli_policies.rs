@@ -45,7 +45,12 @@ const LIMITS: &str = r#"policy:
 
 /// Returns these columns of each row of a table.
 fn table(rows: &Value, columns: &[&str]) -> Vec<String> {
-    let line = |row: &Value| Vec::from_iter(columns.iter().map(|name| row[name].as_str().unwrap())).join(" ");
+    let line = |row: &Value| {
+        Vec::from_iter(
+            columns.iter().map(|name| row[name].as_str().map_or(row[name].to_string(), str::to_owned)),
+        )
+        .join(" ")
+    };
     rows.as_array().unwrap().iter().map(line).collect()
 }
 
@@ -125,8 +130,8 @@ fn signer_of_a_forged_policy_gets_a_warning_and_no_text() {
 #[test]
 fn administrators_manage_policies_and_see_what_they_do() {
     let cluster = Cluster::start();
-    cluster.change("auth register globex --role analyst --tenant globex --out globex.token");
-    cluster.change("auth register det --role producer --tenant acme --out det.token");
+    cluster.change("auth register globex --role analyst --tenant globex");
+    cluster.change("auth register det --role producer --tenant acme");
     fs::write(cluster.path("ssh.yaml"), SSH).unwrap();
     fs::write(cluster.path("limits.yaml"), LIMITS).unwrap();
     new_chain_has_the_default_policy(&cluster);
@@ -150,8 +155,8 @@ fn send(cluster: &Cluster, seq: u64) {
 }
 
 fn new_chain_has_the_default_policy(cluster: &Cluster) {
-    let listed = cluster.ok("policy list");
-    assert_eq!(table(&listed["policies"], &["policy", "mode", "since"]), ["*/defaults enabled genesis"]);
+    let listed = cluster.read("policy list");
+    assert_eq!(table(&listed["rows"], &["policy", "mode", "since"]), ["*/defaults enabled genesis"]);
     assert_eq!(listed["complete_for"], "every tenant");
     assert_eq!(table(&cluster.ok("policy history")["revisions"], &["height", "revision"]), ["0 1"]);
     assert_eq!(cluster.ok("quota show")["result"], "no quota is in force");
@@ -187,7 +192,7 @@ fn signers_see_the_text_of_the_tree_and_a_late_proposal_is_stale(cluster: &Clust
 }
 
 fn shadow_counts_and_enabled_policy_blocks(cluster: &Cluster) {
-    let matches = |shown: &Value| table(&shown["policy_rules"], &["policy_rule", "action", "matches"]);
+    let matches = |shown: &Value| table(&shown["clauses"], &["name", "action", "matches"]);
     (1..=2).for_each(|seq| send(cluster, seq));
     let shown = cluster.ok("policy show ssh");
     assert_eq!(matches(&shown), ["guessing block 2", "mail count 0"]);
@@ -200,13 +205,13 @@ fn shadow_counts_and_enabled_policy_blocks(cluster: &Cluster) {
     let unused = table(&cluster.ok("quota show --tenant acme")["usage"], &["producer", "used", "priority"]);
     assert_eq!(unused, ["(each) – low", "(each) 0 any", "(all) 0 any"]);
     send(cluster, 3);
-    let counters = cluster.ok("rule explain 203.0.113.7 --scope acme")["counters"].clone();
+    let counters = json!([cluster.read("rule explain 203.0.113.7 --scope acme")["rows"][0]]);
     assert_eq!(table(&counters, &["policy", "policy_rule", "counted"]), ["acme/ssh guessing 1 of 2"]);
     (4..=5).for_each(|seq| send(cluster, seq));
     cluster.exits(2, &format!("policy add ssh.yaml --shadow {TWO_KEYS}"));
     let shown = cluster.ok("policy show acme/ssh");
     assert_eq!((matches(&shown)[0].as_str(), &shown["blocks"]), ("guessing block 3", &json!(1)));
-    assert_eq!(cluster.ok("rule list")["result"], "1 active rule");
+    assert_eq!(cluster.read("rule list")["result"], "1 active rule");
 }
 
 fn quotas_show_the_usage_by_name(cluster: &Cluster) {
@@ -219,9 +224,9 @@ fn quotas_show_the_usage_by_name(cluster: &Cluster) {
     let used: u64 = usage[2]["used"].as_str().unwrap().parse().unwrap();
     assert!((sent * 9 / 10..=sent).contains(&used), "{used} of {sent} bytes");
     // A producer sees why it is refused, and nothing of other tenants.
-    let own = cluster.ok("quota show --token-file det.token");
+    let own = cluster.ok("quota show --token-file det/client.token");
     assert_eq!((table(&own["usage"], &["tenant"]).len(), &own["complete_for"]), (3, &json!("tenant acme")));
-    cluster.denied("quota show --tenant globex --token-file det.token", "authz.deny.limits");
+    cluster.denied("quota show --tenant globex --token-file det/client.token", "authz.deny.limits");
 }
 
 fn groups_and_approvals_are_set_and_listed(cluster: &Cluster) {
@@ -244,14 +249,14 @@ fn groups_and_approvals_are_set_and_listed(cluster: &Cluster) {
     let proposed = apply(&format!("{register} --group edge --group bulk --group edge"), "register");
     assert_eq!(proposed["groups"], json!(["bulk", "edge"]));
     apply("amend-key det-2.key.pub --type * --group core", "amend");
-    let key = cluster.ok(&format!("state show key {}", proposed["key"].as_str().unwrap()));
-    assert_eq!(table(&key["terms"], &["groups"]), ["bulk, edge", "core"]);
+    let key = cluster.read(&format!("state show key {}", proposed["key"].as_str().unwrap()));
+    assert_eq!(table(&key["rows"], &["groups"]), ["bulk, edge", "core"]);
     let nine: String = (1..=9).map(|number| format!(" --group g{number}")).collect();
     assert_contains(&cluster.exits(2, &propose(&format!("{register}{nine}"), "nine"))["error"], "at most 8");
 
     cluster.exits(2, &propose("change-parameters approvals=3", "three"));
     apply("change-parameters approvals=2", "approvals");
-    let parameters = table(&cluster.ok("state show parameters")["parameters"], &["name", "value"]);
+    let parameters = table(&cluster.read("state show parameters")["rows"], &["name", "value"]);
     assert!(parameters.contains(&"approvals 2".into()), "{parameters:?}");
 }
 
@@ -265,7 +270,10 @@ fn mistakes_are_refused_before_anyone_signs(cluster: &Cluster) {
     fs::write(cluster.path("many.yaml"), many).unwrap();
     cluster.ok("policy validate many.yaml");
     assert_contains(&refused(2, "policy add many.yaml"), "at most 16 quotas");
-    assert_contains(&refused(5, "policy add ssh.yaml --tenant acne"), "no tenant acne");
+    assert_contains(
+        &cluster.exits(5, "policy add ssh.yaml --tenant acne --proposal never.gov")["because"],
+        "no tenant acne",
+    );
     assert_contains(&refused(5, "policy enable shh"), "no policy shh");
     assert!(!cluster.path("never.gov").exists());
 }
@@ -276,31 +284,31 @@ fn same_name_in_two_tenants_needs_the_tenant(cluster: &Cluster) {
     cluster.exits(2, &format!("policy disable ssh {TWO_KEYS}"));
     let names = |line: &str| table(&cluster.ok(line)["policies"], &["policy"]);
     assert_eq!(names("policy list --tenant acme"), ["*/defaults", "*/limits", "acme/ssh"]);
-    assert_eq!(names("policy list --token-file globex.token"), ["*/defaults", "*/limits", "globex/ssh"]);
-    assert_eq!(cluster.ok("policy show ssh --token-file globex.token")["blocks"], 0);
-    cluster.denied("policy show acme/ssh --token-file globex.token", "authz.deny.limits");
-    let hidden = cluster.exits(2, &format!("policy disable ssh --token-file globex.token {TWO_KEYS}"));
+    assert_eq!(
+        names("policy list --token-file globex/client.token"),
+        ["*/defaults", "*/limits", "globex/ssh"]
+    );
+    assert_eq!(cluster.ok("policy show ssh --token-file globex/client.token")["blocks"], 0);
+    cluster.denied("policy show acme/ssh --token-file globex/client.token", "authz.deny.limits");
+    let hidden = cluster.exits(2, &format!("policy disable ssh --token-file globex/client.token {TWO_KEYS}"));
     assert_contains(&hidden["do"], "globex/ssh");
-    let history = cluster.ok("policy history ssh --token-file globex.token");
-    assert_eq!(table(&history["revisions"], &["height", "policy"]), ["– globex/ssh"]);
+    let history = cluster.ok("policy history ssh --token-file globex/client.token");
+    assert_eq!(table(&history["revisions"], &["height", "policy"]), ["null globex/ssh"]);
 }
 
 fn history_keeps_a_removed_policy(cluster: &Cluster) {
     fs::write(cluster.path("ssh.yaml"), SSH.replace("1.0.0", "1.1.0").replace("smtp", "imap")).unwrap();
     cluster.change("policy add ssh.yaml");
     cluster.change("policy disable acme/ssh");
-    assert_eq!(cluster.ok("rule list")["result"], "0 active rules");
-    let height = cluster.change("policy remove acme/ssh")["height"].to_string();
+    assert_eq!(cluster.read("rule list")["result"], "0 active rules");
+    let height = cluster.change("policy remove acme/ssh")["height"].clone();
     cluster.exits(5, "policy show acme/ssh");
     assert_eq!(
         table(&cluster.ok("policy history acme/ssh")["revisions"], &["revision", "version", "mode"]),
         ["1 1.0.0 shadow", "2 1.0.0 enabled", "3 1.1.0 enabled", "4 1.1.0 disabled", "5 1.1.0 removed"]
     );
     let newest = cluster.ok("policy history ssh --limit 1");
-    assert_eq!(
-        (&newest["result"], &newest["revisions"][0]["height"]),
-        (&json!("1 of 6 revisions"), &json!(height))
-    );
+    assert_eq!((&newest["result"], &newest["revisions"][0]["height"]), (&json!("1 of 6 revisions"), &height));
     assert_contains(&cluster.ok("policy show acme/ssh --revision 2")["text"], "smtp");
     assert_contains(&cluster.ok("policy show acme/ssh --revision 3")["text"], "imap");
     cluster.exits(5, "policy show acme/ssh --revision 6");

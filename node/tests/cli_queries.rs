@@ -3,8 +3,6 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::test_node::rights::{grant, principal};
-use crate::test_node::{Node, endpoint_at, serve_grpc};
 use cybermesh_client::{Endpoint, Endpoints};
 use cybermesh_engine::NodeState;
 use cybermesh_fixtures::events::bundle;
@@ -17,12 +15,13 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::test_node::rights::{grant, principal};
+use crate::test_node::{Node, endpoint_at, serve_grpc};
+
 /// A folder with the endpoints of one node.
 pub fn folder(address: &str, genesis: ChainId) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
-    Endpoints { genesis, nodes: vec![endpoint_at(address)], brokers: Vec::new(), tls: None }
-        .write(folder.path())
-        .unwrap();
+    Endpoints::new(genesis, vec![endpoint_at(address)]).write(folder.path()).unwrap();
     folder
 }
 
@@ -34,6 +33,13 @@ pub async fn run(folder: &Path, arguments: &[&str]) -> Output {
     }
     command.args(["--output", "json"]).args(arguments).current_dir(folder).env("XDG_STATE_HOME", folder);
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+}
+
+/// Returns the text of an answer, as a person reads it.
+pub async fn read(folder: &Path, line: &str) -> Value {
+    let (folder, line) = (folder.to_owned(), line.to_owned());
+    let run = move || crate::common::run(&folder, &Vec::from_iter(line.split(' ')), &[]);
+    crate::common::as_read(&tokio::task::spawn_blocking(run).await.unwrap().stdout)
 }
 
 pub async fn answer(folder: &Path, arguments: &[&str]) -> Value {
@@ -57,17 +63,17 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     let sent = answer(here, &["event", "send", "event.bin"]).await;
     assert_eq!((sent["outcome"].as_str(), sent["attempts"].as_u64()), (Some("event.applied"), Some(1)));
     let rule = answer(here, &["rule", "explain", "203.0.113.7"]).await;
-    assert_eq!(rule["result"], "ip 203.0.113.7 is blocked");
-    assert_eq!(rule["rests_on"][0]["event"], id.as_str());
+    assert_eq!(rule["summary"], "ip 203.0.113.7 is blocked");
+    assert_eq!(rule["rule"]["rests_on"][0], id.as_str());
     let other = answer(here, &["rule", "explain", "203.0.113.8"]).await;
-    assert_eq!(other["result"], "ip 203.0.113.8 is not blocked");
+    assert_eq!(other["summary"], "ip 203.0.113.8 is not blocked");
     let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--tenant", "*"]).await;
     assert_eq!(
-        elsewhere["result"], "ip 203.0.113.7 is not blocked",
+        elsewhere["summary"], "ip 203.0.113.7 is not blocked",
         "the rule binds only the producer's tenant, and not all tenants"
     );
-    assert!(elsewhere["because"].as_str().unwrap().contains("each tenant has its own score"), "{elsewhere}");
-    let score = answer(here, &["state", "show", "ip", "203.0.113.7"]).await;
+    assert!(elsewhere["why"].as_str().unwrap().contains("each tenant has its own score"), "{elsewhere}");
+    let score = &answer(here, &["state", "show", "ip", "203.0.113.7"]).await["score"];
     assert_eq!(
         (&score["tenant"], &score["findings"][0]["event"]),
         (&Value::from("acme"), &Value::from(id.as_str()))
@@ -76,7 +82,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
         let absent = run(here, &["state", "show", "ip", "203.0.113.7", "--tenant", tenant]).await;
         assert_eq!(absent.status.code(), Some(5), "{tenant} has no score");
     }
-    let why = answer(here, &["event", "why", "event.bin"]).await;
+    let why = read(here, "event why event.bin").await;
     assert_eq!(
         (why["outcome"].as_str(), why["verdict"].as_str()),
         (Some("event.applied"), Some("no analyst has judged it"))
@@ -90,10 +96,13 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!(block["items"][0]["id"], id.as_str());
     let rules = answer(here, &["rule", "list"]).await;
     assert_eq!(rules["rules"][0]["action"], "deny");
-    assert!(rules["height"].as_u64() >= sent["height"].as_u64() && rules["height"].is_u64(), "{rules}");
+    assert!(rules["as_of"]["height"].as_u64().unwrap() >= sent["height"].as_u64().unwrap(), "{rules}");
     assert_eq!(answer(here, &["rule", "list", "--tenant", "acme"]).await["rules"], rules["rules"]);
     for proven in [&rules, &rule, &other] {
-        assert!(proven["complete_for"] == "every tenant" && proven["not_proven"].is_null(), "{proven}");
+        assert!(
+            proven["as_of"]["all_tenants"] == true && proven["as_of"]["unproven"][0].is_null(),
+            "{proven}"
+        );
     }
     for command in [&["rule", "list"][..], &["rule", "explain", "203.0.113.7"]] {
         let unknown = run(here, &[command, &["--tenant", "another"]].concat()).await;
@@ -184,7 +193,7 @@ async fn a_transaction_of_administrators_changes_the_validators() {
     assert_eq!(list["transactions"][0]["changes"], "change the validators: add 1, remove 0");
     assert_eq!(list["not_proven"], "node-1 claims that the list is complete");
     let validators = answer(here, &["validators", "list"]).await;
-    assert_eq!(validators["not_proven"], "node-1 claims that no other validator is quarantined");
+    assert!(validators["as_of"]["unproven"].to_string().contains("link"), "{validators}");
     let epoch = answer(here, &["state", "show", "epoch", "1"]).await;
     assert_eq!(epoch["validators"].as_array().unwrap().len(), 5);
 }
@@ -264,7 +273,7 @@ async fn bench_counts_every_event_and_leaves_the_default_stream_unused() {
     let here = folder.path();
     // The node is part of this process.
     let nodes = vec![Endpoint { pid: Some(std::process::id()), ..endpoint }];
-    Endpoints { genesis, nodes, brokers: Vec::new(), tls: None }.write(here).unwrap();
+    Endpoints::new(genesis, nodes).write(here).unwrap();
     write_key_file(&here.join("det-1.key"), &detector_keys(), "four words at least").unwrap();
     std::fs::write(here.join("words"), "four words at least").unwrap();
 
@@ -296,7 +305,7 @@ async fn without_a_quorum_the_sender_learns_that_the_event_was_accepted() {
     let here = folder.path();
     // The deadline passes while the client tries an unreachable node.
     let nodes = [vec![endpoint], vec![endpoint_at("127.0.0.1:1"); 9]].concat();
-    Endpoints { genesis: node.chain_id(), nodes, brokers: Vec::new(), tls: None }.write(here).unwrap();
+    Endpoints::new(node.chain_id(), nodes).write(here).unwrap();
     std::fs::write(here.join("event.bin"), node.event(1).bytes()).unwrap();
     let admitting = tokio::spawn(async move {
         node.admit_only().await;

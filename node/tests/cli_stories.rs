@@ -79,7 +79,8 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
     let [mut alice, mut bob] = ["alice", "bob"].map(|name| Person::register(&mut node, name));
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let folder = folder(&endpoint.grpc, node.chain_id());
-    let ask = async |line: &str| answer(folder.path(), &Vec::from_iter(line.split(' '))).await;
+    let ask = async |line: &str| crate::cli_queries::read(folder.path(), line).await;
+    let json = async |line: &str| answer(folder.path(), &Vec::from_iter(line.split(' '))).await;
     let explain = format!("rule explain {EVE}");
 
     node.decide(vec![node.event(1)]);
@@ -88,31 +89,37 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
     let lifted = ask(&explain).await;
     let last = lifted["last_rule"].as_str().unwrap_or_else(|| panic!("{lifted}"));
     assert!(last.starts_with("deny ip 203.0.113.7, for tenant acme; lifted by alice at "), "{last}");
-    assert!(last.ends_with("our scanner (the word of node-1)") && lifted["counts_from"].is_u64(), "{lifted}");
-    assert!(lifted["because"].as_str().unwrap().contains("no policy rule blocks"), "{lifted}");
+    assert!(
+        last.ends_with("our scanner (the word of node-1)") && lifted["counts_from"].is_string(),
+        "{lifted}"
+    );
+    assert!(lifted["because"].as_str().unwrap().contains("no policy blocks"), "{lifted}");
     for other in ["rule explain 203.0.113.8".to_owned(), format!("{explain} --scope *")] {
         assert!(ask(&other).await["last_rule"].is_null(), "{other}");
     }
 
     node.decide(vec![alice.deny(60_000), bob.deny(1000)]);
     assert_eq!(ask(&explain).await["made_by"], "bob");
-    assert_eq!(rows(&ask("rule list").await, "rules", &["made_by"]), ["bob"]);
+    assert_eq!(rows(&ask("rule list").await, "rows", &["made_by"]), ["bob"]);
     node.decide(Vec::new());
     assert!(ask(&explain).await["last_rule"].as_str().unwrap().contains("; expired at "));
 
     let history = ask(&format!("rule history {EVE}")).await;
     let story = ["expired –", "renewed bob", "made alice", "lifted alice", "made the score of its subject"];
-    assert_eq!(rows(&history, "changes", &["change", "by"]), story);
-    assert_eq!(history["changes"][3]["event"], lift.identity().unwrap().to_string());
-    assert!(history["completeness"] == "unproven" && history["complete_since"].is_null(), "{history}");
-    let first = ask("rule history --limit 2").await;
-    let rest = ask(&format!("rule history --from {}", first["next"].as_str().unwrap())).await;
-    assert_eq!(rows(&rest, "changes", &["change", "by"]), story[2..]);
-    assert_eq!(ask("rule history 203.0.113.8").await["changes"], Value::Array(Vec::new()));
+    assert_eq!(rows(&history, "rows", &["change", "by"]), story);
+    assert_eq!(json("rule history").await["changes"][3]["event"], lift.identity().unwrap().to_string());
+    assert!(
+        history["completeness"].to_string().contains("only the word") && history["complete_since"].is_null(),
+        "{history}"
+    );
+    let first = json("rule history --limit 2").await;
+    let rest = ask(&format!("rule history --from {}", first["next_page_token"].as_str().unwrap())).await;
+    assert_eq!(rows(&rest, "rows", &["change", "by"]), story[2..]);
+    assert_eq!(json("rule history 203.0.113.8").await["changes"], Value::Array(Vec::new()));
 
     node.prune(5, 5);
     let pruned = ask("rule history").await;
-    assert_eq!(rows(&pruned, "changes", &["change", "by"]), story[..3]);
+    assert_eq!(rows(&pruned, "rows", &["change", "by"]), story[..3]);
     assert!(pruned["complete_since"].is_string(), "{pruned}");
 }
 

@@ -24,7 +24,6 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::common::run;
 use cybermesh::produce::Producer;
 use cybermesh_e2e::launch;
 use cybermesh_executor::window::SPAN;
@@ -38,6 +37,8 @@ use cybermesh_server::home::open_keys;
 use cybermesh_service::SetupError;
 use cybermesh_support::{TIMEOUT, Wait};
 use serde_json::Value;
+
+use crate::common::run;
 
 /// A cluster, with the questions that the tests ask it.
 struct Dev(launch::Dev);
@@ -188,7 +189,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
 
     // Every query now reports the redrive as the event's outcome.
     let event = text(&with("event.dated_ahead")["event"]);
-    let why = dev.ask(&["event", "why", &event]);
+    let why = dev.read(&format!("event why {event}"));
     assert_eq!(
         (&why["outcome"], &why["subject"]),
         (&"redrive.applied".into(), &"ip 198.51.100.1".into()),
@@ -213,12 +214,12 @@ fn dead_letters_are_listed_inspected_and_retried() {
 }
 
 fn analyst_redrives_after_the_cause_is_removed(dev: &Dev, dead_letter: &str) {
-    let register = "auth register analyst --role analyst --tenant acme --out analyst.token --node node-1 \
+    let register = "auth register analyst --role analyst --tenant acme --node node-1 \
         --key administrators/admin-1.key --key administrators/admin-2.key";
     assert_eq!(dev.ask_with_exit(&register.split(' ').collect::<Vec<_>>()).0, Some(0));
     let with_key_of_dev = dev.ask(&["dlq", "retry", dead_letter]);
     assert_eq!(with_key_of_dev["redrives"][0]["outcome"], "redrive.rejected", "{with_key_of_dev}");
-    let redrive = ["dlq", "retry", dead_letter, "--key", "ops.key", "--token-file", "analyst.token"];
+    let redrive = ["dlq", "retry", dead_letter, "--key", "ops.key", "--token-file", "analyst/client.token"];
     let (exit, rejected) = dev.ask_with_exit(&redrive);
     assert!(exit == Some(1) && rejected["redrives"][0]["outcome"] == "redrive.rejected", "{rejected}");
     assert!(rejected["redrives"][0]["because"].to_string().contains("event.dated_ahead"), "{rejected}");
@@ -268,7 +269,8 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
         ["198.51.100.4", "198.51.100.5"].iter().all(|subject| answer.to_string().contains(subject))
     });
     let redrive = ["dlq", "retry", "--all", "--code", "event.seq_used", "--key", "ops.key"];
-    let (exit, denied) = dev.ask_with_exit(&[&redrive[..], &["--token-file", "analyst.token"]].concat());
+    let (exit, denied) =
+        dev.ask_with_exit(&[&redrive[..], &["--token-file", "analyst/client.token"]].concat());
     assert!(exit == Some(1) && denied["redrives"][0]["because"].to_string().contains("`audit`"), "{denied}");
     // These forgeries would use all attempts of number 1.
     for host in 10..15 {

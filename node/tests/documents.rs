@@ -12,7 +12,8 @@ use reader::{Block, Reader, blocks};
 /// The page, the first words and the reason of each block that no test here can run.
 const NOT_RUN: &[(&str, &str, &str)] = &[
     ("README.md", "make demo", "the targets compile the program, and `make nightly` runs the demo"),
-    ("docs/start.md", "docker compose up", "the block needs a container engine, and compiles for 20 minutes"),
+    ("README.md", "make test", "the target runs this test's neighbours"),
+    ("docs/start.md", "docker compose up", "the test of the three main uses has the same commands"),
     ("docs/start.md", "export CYBERMESH_HOME", "the block needs the cluster of `docker compose up`"),
     (
         "docs/guides/agent.md",
@@ -31,16 +32,19 @@ fn is_exempt(page: &str, block: &Block) -> bool {
 
 /// Follows a page on a new machine, and returns that machine.
 fn follow(page: &str) -> Reader {
-    let text = read(page);
+    let mut reader = Reader::on_own_machine();
+    follow_part(&mut reader, page, &read(page));
+    reader
+}
+
+fn follow_part(reader: &mut Reader, page: &str, text: &str) {
     for fence in text.lines().filter(|line| line.trim_start().starts_with("```")) {
         let is_known = ["", "sh", "text", "toml", "yaml", "ini", "nginx"].contains(&&fence[3..]);
         assert!(is_known, "{page} has a block {fence}, whose commands no test would run");
     }
-    let mut reader = Reader::on_own_machine();
-    for block in blocks(&text).iter().filter(|block| !is_exempt(page, block)) {
+    for block in blocks(text).iter().filter(|block| !is_exempt(page, block)) {
         reader.follow(block);
     }
-    reader
 }
 
 #[test]
@@ -54,11 +58,35 @@ fn each_exemption_names_exactly_one_block() {
 
 /// These tests need namespaces with nftables, so the gate runs them.
 mod pages {
-    use super::follow;
+    use super::*;
+
+    /// The README's commands before this heading use compose, and those after it use `cybermesh dev`.
+    const SURICATA: &str = "\n## Block what Suricata sees\n";
+
+    #[test]
+    fn compose_serves_the_three_main_uses_to_stock_tools() {
+        let mut reader = Reader::on_own_machine();
+        let [cache, python] = ["CYBERMESH_CACHE", "PY"].map(|name| std::env::var(name).unwrap());
+        let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+        reader.run(&format!("export PY='{python}' ROOT='{root}' CYBERMESH_CACHE='{cache}'"));
+        reader.run(r#"ln -s "$ROOT"/{compose.yaml,deploy,proto} .; docker() { "$PY" "$ROOT/tests/e2e/compose/docker.py" "$@"; }"#);
+        follow_part(&mut reader, "README.md", read("README.md").split_once(SURICATA).unwrap().0);
+        reader.run(r#"PYTHONPATH=$ROOT/tests/support "$PY" -B "$ROOT/tests/e2e/compose/clients.py""#);
+        follow_part(&mut reader, "containers.md", &read("docs/operating/containers.md"));
+    }
 
     #[test]
     fn readme_gets_the_attacker_dropped_and_spares_its_neighbour() {
-        follow("README.md").run("ping -c 1 203.0.113.67\nif ping -c 1 -W 1 203.0.113.66; then false; fi");
+        let mut reader = Reader::on_own_machine();
+        follow_part(&mut reader, "README.md", read("README.md").split_once(SURICATA).unwrap().1);
+        let start = read("docs/start.md");
+        let alert = blocks(&start).into_iter().find(|block| block.commands.contains(">>eve.json")).unwrap();
+        reader.run(&format!("cd /var/log/suricata\n{}", alert.commands));
+        reader.follow(&Block {
+            commands: "cybermesh rule explain 203.0.113.66",
+            shown: Some("agents acme/dev (enforcing)"),
+        });
+        reader.run("ping -c 1 203.0.113.67\nif ping -c 1 -W 1 203.0.113.66; then false; fi");
     }
 
     #[test]

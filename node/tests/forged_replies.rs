@@ -9,7 +9,6 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::test_node::{Node, endpoint_at, serve_grpc};
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::pb::node_server::{Node as Service, NodeServer};
@@ -20,12 +19,14 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_service::Exit;
-use forged_heights::{Pages, StreamForgery};
 use prost::Message;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::test_node::{Node, endpoint_at, serve_grpc};
+use forged_heights::{Pages, StreamForgery};
 
 /// A change to the bytes of a reply.
 type Forgery = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;

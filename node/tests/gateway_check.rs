@@ -152,3 +152,13 @@ fn several_logs_are_read_together_but_one_file_needs_a_source() {
     assert_eq!(check(&format!("{options} bans"), &files)["do"], "pass --source with one of: auth.log, bans");
     assert_eq!(check(&format!("{options} --source bans bans"), &files)["events"], 1);
 }
+
+#[test]
+fn invalid_file_ends_with_the_code_that_systemd_does_not_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("gateway.toml"), "tenat = 'acme'").unwrap();
+    assert_eq!(
+        crate::common::run(folder.path(), &["gateway", "--config", "gateway.toml"], &[]).status.code(),
+        Some(2)
+    );
+}

@@ -124,8 +124,8 @@ fn signed_event_verifies_and_refused_requests_use_no_number() {
     assert_eq!(signer.mode(), 0o600);
     let (_, signed) = signer.request(&finding(json!({})));
     fs::write(workspace.folder.path().join("event.bin"), signed).unwrap();
-    let verified = workspace.json(&["event", "verify", "event.bin", "--key", "det.key.pub"]);
-    assert_eq!(verified["signatures"].as_array().unwrap().len(), 2);
+    let verified = workspace.run(&["event", "verify", "event.bin", "--key", "det.key.pub"], &[]);
+    assert_eq!(crate::common::as_read(&verified.stdout)["signatures"], "Ed25519 and ML-DSA-44");
 
     let changes =
         [json!({"seq": 1}), json!({"stream": 1}), json!({"producer": "00"}), json!({"type": "anomaly"})];

@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::test_node;
-use crate::test_node::Node;
 use cybermesh_engine::{EngineHandle, NodeState};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
@@ -18,6 +16,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+
+use crate::test_node;
+use crate::test_node::Node;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::common::{Workspace, copy};
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_engine::Rebuild;
@@ -13,6 +12,8 @@ use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 use cybermesh_server::home::{Home, Stores};
 use cybermesh_state::fixtures;
+
+use crate::common::{Workspace, copy};
 
 struct Node {
     workspace: Workspace,

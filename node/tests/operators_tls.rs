@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 
-use crate::common::run;
 use cybermesh_client::{Channels, Client, Endpoint, Endpoints, connect};
 use cybermesh_server::api::http::OPENAPI;
 use cybermesh_service::tls::TlsSettings;
@@ -28,6 +27,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::Request;
 use tonic_prost::ProstCodec;
+
+use crate::common::run;
 
 /// Runs the binary in a folder, where it must succeed.
 fn run_ok(folder: &Path, arguments: &[&str]) -> String {

@@ -86,7 +86,7 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     let net = Net::new();
     let [_first @ .., fourth] = [1, 2, 3, 4].map(|node| net.start(node, true));
     until("200 OK", || net.admin(1, "/readyz"));
-    assert_eq!(net.ask("validators list")["result"], "4 validators in epoch 0; the quorum is 3");
+    assert_eq!(net.ask("validators list")["epoch"], 0);
     until("proposed: activate protocol version 18", || net.ask(PROPOSE));
     let path = |name: &str| net.workspace.folder.path().join(name);
 
@@ -97,7 +97,7 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     assert_eq!(refused["code"], "governance.upgrade_unsupported");
     let status = until("4 of 4 nodes ready", || net.ask("status"));
     let nodes = &status["nodes"];
-    assert!(status["protocol"] == 17 && nodes[0]["supports"] == "17 to 18" && nodes[3]["supports"] == "17");
+    assert!(status["protocol"] == 17 && nodes[0]["protocol_max"] == 18 && nodes[3]["protocol_max"] == 17);
     let build = nodes[3]["build"].as_str().unwrap();
     assert!(build.starts_with(concat!(env!("CARGO_PKG_VERSION"), "+")), "{build}");
     until(build, || net.ask("peers list --node node-1"));
@@ -112,10 +112,7 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     let status = until("upgrade needed", || net.ask("status"));
     assert!(status["protocol"] == 18 && status["nodes"][3]["linked"][2].is_string(), "{status}");
     assert_eq!(net.ask(PROPOSE)["code"], "governance.upgrade_old");
-    assert_eq!(
-        net.ask("validators list --node node-4")["result"],
-        "4 validators in epoch 1; the quorum is 3"
-    );
+    assert_eq!(net.ask("validators list --node node-4")["epoch"], 1);
     until("runbooks.md#upgradeneeded", || net.ask("doctor --home net/node-4"));
     until("\"epoch\":1", || net.ask("block show"));
 

@@ -5,21 +5,22 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use crate::test_node::{Node, endpoint_at, serve_grpc};
-use crate::{common, test_node};
 use cybermesh_client::Endpoints;
 use cybermesh_fixtures::bus::{Bus, TopicRecord};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker, Sender, TopicPartition, TopicSpec};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::Height;
-use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::commits::{Announced as _, CommitsRecord, decode_value, encode_value};
 use cybermesh_proto::consensus::Item;
-use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::wire::encode_canonical;
 use cybermesh_server::api::http;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_state::StateError;
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::test_node::{Node, endpoint_at, serve_grpc};
+use crate::{common, test_node};
 
 /// Runs a command, and returns its exit code with its answer or error.
 fn cli(folder: &Path, arguments: &[&str]) -> (i32, Value) {
@@ -83,7 +84,7 @@ async fn pruned_data_gives_410_with_the_oldest_height_and_its_time() {
         ("/v1/blocks/3", 4),
         ("/v1/decisions/1", node.engine.state.oldest_decision().get()),
         ("/v1/events/stream?after=2-0", 4),
-        (&format!("{search}&order=oldest&from=2-0"), 4),
+        (&format!("{search}&oldest_first=true&page_token=2-0"), 4),
         ("/v1/state/parameters?height=5", 6),
         ("/v1/rules?height=5", 6),
     ] {
@@ -148,8 +149,7 @@ async fn commands_ask_the_next_node_for_pruned_data() {
     let (one, _stop_one) = serve_grpc(first.engine.clone()).await;
     let (other, _stop_other) = serve_grpc(second.engine.clone()).await;
     let folder = TempDir::new().unwrap();
-    let endpoints =
-        Endpoints { genesis: first.chain_id(), nodes: vec![one, other], brokers: Vec::new(), tls: None };
+    let endpoints = Endpoints::new(first.chain_id(), vec![one, other]);
     endpoints.write(folder.path()).unwrap();
     let id = first.event(1).identity().unwrap().to_string();
     let commands: [&[&str]; 3] =
@@ -201,7 +201,9 @@ impl Folder {
             broker.create(&[spec]).unwrap();
         }
         let (nodes, brokers) = (vec![endpoint_at("127.0.0.1:1")], vec![broker.address()]);
-        Endpoints { genesis: genesis.chain(), nodes, brokers, tls: None }.write(home.path()).unwrap();
+        Endpoints { genesis: genesis.chain(), nodes, brokers, tls: None, producer: None }
+            .write(home.path())
+            .unwrap();
         fs::create_dir(home.path().join("saved")).unwrap();
         fs::write(home.path().join("saved/genesis.cbor"), encode_canonical(genesis.genesis())).unwrap();
         let connection =
@@ -311,8 +313,10 @@ fn record_that_only_claims_a_newer_format_does_not_stop_the_save() {
     let folder = Folder::new(&bus);
     // The arrays of the record and of its decision each begin with one byte, and the decision's format follows.
     let mut claim = bus.published[4].clone();
-    claim.value[2] += 1;
-    assert_eq!(decode_canonical::<CommitsRecord>(&claim.value).unwrap_err().code.name(), "protocol.too_new");
+    let mut commit = decode_value::<CommitsRecord>(&claim.value).unwrap().value();
+    commit.proof[2] += 1;
+    claim.value = prost::Message::encode_to_vec(&commit);
+    assert_eq!(decode_value::<CommitsRecord>(&claim.value).unwrap_err().code.name(), "protocol.too_new");
     folder.publish(&[&[claim], &bus.published[..]].concat());
     assert_eq!(folder.save(&[])["records"], 8);
     assert_eq!(folder.verify(&[]).0, 0);
@@ -336,9 +340,8 @@ fn false_proof_after_an_early_copy_stays_out_of_the_folder() {
     let bus = Bus::new(2, 0);
     let folder = Folder::new(&bus);
     let (first, second) = bus.published.split_at(4);
-    let [other, own] =
-        [first, second].map(|height| decode_canonical::<CommitsRecord>(&height[0].value).unwrap());
-    let value = encode_canonical(&CommitsRecord { decision_proof: other.decision_proof, ..own });
+    let [other, own] = [first, second].map(|height| decode_value::<CommitsRecord>(&height[0].value).unwrap());
+    let value = encode_value(&CommitsRecord { decision_proof: other.decision_proof, ..own });
     folder.publish(&[&second[..1], first, &[TopicRecord { value, ..second[0].clone() }], second].concat());
     assert_eq!(folder.save(&[])["records"], 8);
     assert_eq!(folder.verify(&[]).0, 0);

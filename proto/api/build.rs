@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "api/v1/query",
         "api/v1/bridge",
         "control/v1/record",
+        "control/v1/topics",
         "control/v1/governance",
         "event/v1/agent",
         "event/v1/evidence",

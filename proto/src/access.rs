@@ -10,13 +10,13 @@ use core::fmt;
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::Digest;
 use crate::limits::{EVENT_TEXT_MAX, NAME_BYTES_MAX};
 use crate::message::pb::control::v1 as pb;
 use crate::message::pb::event::v1::Event;
 use crate::scope::is_tenant;
 pub use crate::scope::{ALL_TENANTS, is_short_name};
 use crate::wire::{List, NUMBER_MAX, Text};
+use crate::{Digest, numbered};
 
 /// The role with all permissions. No transaction changes this role, so its principals are never locked out.
 pub const ADMINISTRATOR: &str = "administrator";
@@ -42,24 +42,24 @@ pub fn all_tenants() -> Text<NAME_BYTES_MAX> {
     Text::of_char::<'*'>()
 }
 
-/// The right to use one group of calls and data.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[repr(u8)]
-pub enum Permission {
-    /// Status, decisions and public keys.
-    Chain = 1,
-    /// Events, their outcomes and cases.
-    Events = 2,
-    /// Rules and scores.
-    Rules = 4,
-    /// The submission of anything signed.
-    Submit = 8,
-    /// Peers, and the reports and offenses of validators.
-    Node = 16,
-    /// Audit logs, rights and governance transactions.
-    Audit = 32,
-    /// The place of a node's bridge, which submits events and reads the records of all tenants.
-    Bridge = 64,
+numbered! {
+    /// The right to use one group of calls and data.
+    Permission {
+        /// Status, decisions and public keys.
+        Chain = 1 "chain",
+        /// Events, their outcomes and cases.
+        Events = 2 "events",
+        /// Rules and scores.
+        Rules = 4 "rules",
+        /// The submission of anything signed.
+        Submit = 8 "submit",
+        /// Peers, and the reports and offenses of validators.
+        Node = 16 "node",
+        /// Audit logs, rights and governance transactions.
+        Audit = 32 "audit",
+        /// The place of a node's bridge, which submits events and reads the records of all tenants.
+        Bridge = 64 "bridge",
+    }
 }
 
 /// A set of permissions, encoded as the sum of their numbers.
@@ -236,24 +236,6 @@ impl fmt::Display for Grant {
 }
 
 impl Permission {
-    /// All permissions, in the order of their numbers.
-    pub const ALL: [Self; 7] =
-        [Self::Chain, Self::Events, Self::Rules, Self::Submit, Self::Node, Self::Audit, Self::Bridge];
-
-    /// Returns the name that commands, logs and documents use.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Chain => "chain",
-            Self::Events => "events",
-            Self::Rules => "rules",
-            Self::Submit => "submit",
-            Self::Node => "node",
-            Self::Audit => "audit",
-            Self::Bridge => "bridge",
-        }
-    }
-
     /// Returns the permission with this name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {

@@ -3,6 +3,8 @@
 //! The log is an RFC 6962 tree. Each leaf also contains the hash of the previous leaf, so a missing leaf is
 //! detectable without the tree.
 
+use std::collections::BTreeMap;
+
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::access::PrincipalName;
@@ -11,7 +13,7 @@ use crate::merkle::leaf_hash;
 use crate::refusal::ensure;
 use crate::scope::Scope;
 use crate::wire::{Blob, Fixed, List, Text, Wire, encode_canonical, union};
-use crate::{Code, Count, Digest, Height, ItemId, Kid, Refusal, TimeUs};
+use crate::{Code, Count, Digest, Height, ItemId, Kid, Refusal, TimeUs, numbered};
 
 /// A range of sequence numbers in a stream. Bit i of byte j of the bitmap is set if sequence number `first +
 /// 8 j + i` was used.
@@ -101,48 +103,17 @@ pub struct NodeLog {
     pub root: Digest,
 }
 
-/// Whether an agent acknowledges in time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum Reachability {
-    /// The agent is not enrolled.
-    Absent = 0,
-    /// The agent has enrolled or acknowledged within two quiet periods.
-    Healthy = 1,
-    /// The agent has been silent for two quiet periods.
-    Stale = 2,
-    /// The agent has been silent for six quiet periods.
-    Unreachable = 3,
-}
-
-impl Reachability {
-    /// All values, ascending.
-    pub const ALL: [Self; 4] = [Self::Absent, Self::Healthy, Self::Stale, Self::Unreachable];
-
-    /// Returns the name in tables, logs and JSON.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Absent => "absent",
-            Self::Healthy => "healthy",
-            Self::Stale => "stale",
-            Self::Unreachable => "unreachable",
-        }
-    }
-}
-
-impl From<Reachability> for u8 {
-    fn from(reachability: Reachability) -> Self {
-        reachability as Self
-    }
-}
-
-impl TryFrom<u8> for Reachability {
-    type Error = &'static str;
-
-    fn try_from(number: u8) -> Result<Self, Self::Error> {
-        Self::ALL.get(usize::from(number)).copied().ok_or("unknown reachability")
+numbered! {
+    /// Whether an agent acknowledges in time.
+    Reachability {
+        /// The agent is not enrolled.
+        Absent = 0 "absent",
+        /// The agent has enrolled or acknowledged within two quiet periods.
+        Healthy = 1 "healthy",
+        /// The agent has been silent for two quiet periods.
+        Stale = 2 "stale",
+        /// The agent has been silent for six quiet periods.
+        Unreachable = 3 "unreachable",
     }
 }
 
@@ -244,4 +215,65 @@ impl Wire for AuditLeaf {
         let known = self.version == Self::VERSION;
         ensure(known, Code::WireVersion, || format!("unsupported audit leaf version {}", self.version).into())
     }
+}
+
+impl AuditEntry {
+    /// Returns the kind and the named fields of the entry. The outbox contains them, so the names are part of the protocol.
+    #[must_use]
+    pub fn facts(&self) -> (&'static str, BTreeMap<String, String>) {
+        let named = |fields: &[(&str, &dyn ToString)]| {
+            fields.iter().map(|(name, value)| ((*name).into(), value.to_string())).collect()
+        };
+        let gap = |SeqRange { kid, stream, first, last, .. }: &SeqRange| {
+            named(&[("key", kid), ("stream", stream), ("first", first), ("last", last)])
+        };
+        match self {
+            Self::Gap(range) => ("gap", gap(range)),
+            Self::GapClosed(range) => ("gap_closed", gap(range)),
+            Self::GovernanceChange(GovernanceChange { id, action, reason, name }) => {
+                let reason = String::from_utf8_lossy(reason.as_slice());
+                ("governance", named(&[("id", id), ("action", action), ("name", name), ("reason", &reason)]))
+            }
+            Self::Rule(RuleChange { kind, value, action, scope, origin, change }) => {
+                let action = word(*action, &["deny", "allow", "quarantine", "suspend"]);
+                let origin = word(*origin, &["score", "requested", "policy"]);
+                let change = word(*change, &["set", "lift", "propose", "end_proposal"]);
+                (
+                    "rule",
+                    named(&[
+                        ("kind", kind),
+                        ("value", value),
+                        ("scope", scope),
+                        ("action", &action),
+                        ("origin", &origin),
+                        ("change", &change),
+                    ]),
+                )
+            }
+            Self::Isolation(Isolation { validator, offense, until }) => (
+                "validator",
+                named(&[("validator", validator), ("offense", offense), ("until_height", until)]),
+            ),
+            Self::AnalystVerdict(AnalystVerdict { event, analyst, verdict }) => {
+                let verdict = word(*verdict, &["confirm", "refute", "false_positive"]);
+                ("verdict", named(&[("event", event), ("analyst", analyst), ("verdict", &verdict)]))
+            }
+            Self::Fault(item) => ("fault", named(&[("item", item)])),
+            Self::NodeLog(NodeLog { validator, size, root }) => {
+                ("node_log", named(&[("validator", validator), ("size", size), ("root", root)]))
+            }
+            Self::RulesLeftOut(RulesLeftOut { rules, scopes }) => {
+                let scopes = Vec::from_iter(scopes.iter().map(Text::as_str)).join(", ");
+                ("rules_left_out", named(&[("rules", rules), ("scopes", &scopes)]))
+            }
+            Self::Agent(AgentChange { agent, from, to }) => {
+                ("agent", named(&[("agent", agent), ("from", &from.name()), ("to", &to.name())]))
+            }
+        }
+    }
+}
+
+/// Returns the word for a number that counts from 1.
+fn word(number: u8, words: &[&'static str]) -> &'static str {
+    words.get(usize::from(number).wrapping_sub(1)).copied().unwrap_or("unknown")
 }

@@ -44,7 +44,7 @@ pub use error::{StateError, end_process};
 pub use family::MemoryBudget;
 pub use owner::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore};
-pub use record::{FoundRecord, RecordFile, SafetyRecordStatus, record_status};
+pub use record::{FoundRecord, RecordFile};
 pub use store::{
     Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Page, Rewind, StateReader,
     StateStore, Version, is_final, search,

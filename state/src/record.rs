@@ -14,7 +14,7 @@
 //! **Refusals.** A directory of another owner fails to open. After a failed write or sync, every later write
 //! fails, unless the disk merely had no space for the bytes.
 //!
-//! **Recovery.** [`RecordFile::open`] only reports the bytes and the marker. [`record_status`] classifies the
+//! **Recovery.** [`RecordFile::open`] only reports the bytes and the marker. Rule R15 of the consensus classifies the
 //! record by comparing its generation with the synced generation in the state store.
 
 use std::fs::{self, File, OpenOptions};
@@ -44,43 +44,6 @@ pub struct FoundRecord {
     pub bytes: Vec<u8>,
     /// True if the first-boot marker exists, which means that the node has never sent a signed statement.
     pub first_boot: bool,
-}
-
-/// The condition of the safety record at startup.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SafetyRecordStatus {
-    /// The node has never signed a statement.
-    FirstBoot,
-    /// The record is at least as new as the synced generation in the state store.
-    Intact,
-    /// No valid record exists.
-    RecordMissing,
-    /// The record is older than a record that was synced earlier.
-    RecordOlder {
-        /// The generation of the record on disk.
-        found: u64,
-        /// The generation that the state store knows to have been synced.
-        synced_generation: u64,
-    },
-}
-
-/// Classifies the newest valid record by comparing its generation with the state store's synced generation
-/// (R15).
-#[must_use]
-pub const fn record_status(
-    generation: Option<u64>,
-    synced_generation: u64,
-    first_boot: bool,
-) -> SafetyRecordStatus {
-    match generation {
-        Some(found) if found < synced_generation => {
-            SafetyRecordStatus::RecordOlder { found, synced_generation }
-        }
-        Some(_) => SafetyRecordStatus::Intact,
-        // A nonzero synced generation proves that a record existed, so it overrides the marker.
-        None if first_boot && synced_generation == 0 => SafetyRecordStatus::FirstBoot,
-        None => SafetyRecordStatus::RecordMissing,
-    }
 }
 
 /// The open safety record file.

@@ -7,7 +7,7 @@ use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_proto::consensus::{Committee, EpochRoot, ValidatorSet};
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height};
-use cybermesh_state::{InstanceId, Owner, RecordFile, SafetyRecordStatus, StateError, record_status};
+use cybermesh_state::{InstanceId, Owner, RecordFile, StateError};
 use tempfile::TempDir;
 
 use crate::common::owner;
@@ -42,12 +42,11 @@ fn first_write_clears_first_boot_marker() {
     RecordFile::create(dir.path(), &owner()).unwrap();
     let (mut file, found) = RecordFile::open(dir.path(), &owner()).unwrap();
     assert!(found.first_boot && found.bytes.is_empty());
-    assert_eq!(record_status(generation(&found.bytes), 0, found.first_boot), SafetyRecordStatus::FirstBoot);
     let mut writer = Writer::open(&found.bytes).1;
     write(&mut file, &mut writer, 1);
     let (_, found) = RecordFile::open(dir.path(), &owner()).unwrap();
     assert!(!found.first_boot);
-    assert_eq!(record_status(generation(&found.bytes), 1, found.first_boot), SafetyRecordStatus::Intact);
+    assert_eq!(generation(&found.bytes), Some(1));
 }
 
 #[test]
@@ -86,25 +85,7 @@ fn corrupt_newest_record_is_never_returned() {
         bytes[byte] ^= 0x10;
         let found = generation(&bytes);
         assert_eq!(found, Some(1), "byte {byte}");
-        assert!(matches!(
-            record_status(found, 2, false),
-            SafetyRecordStatus::RecordOlder { found: 1, synced_generation: 2 }
-        ));
     }
-}
-
-#[test]
-fn older_or_missing_record_counts_as_lost() {
-    assert_eq!(
-        record_status(Some(6), 7, false),
-        SafetyRecordStatus::RecordOlder { found: 6, synced_generation: 7 }
-    );
-    assert_eq!(record_status(Some(7), 7, false), SafetyRecordStatus::Intact);
-    assert_eq!(record_status(Some(8), 7, false), SafetyRecordStatus::Intact);
-    assert_eq!(record_status(None, 0, false), SafetyRecordStatus::RecordMissing);
-    // The state store's synced generation overrides a marker that was restored from a backup.
-    assert_eq!(record_status(None, 7, true), SafetyRecordStatus::RecordMissing);
-    assert_eq!(record_status(None, 0, true), SafetyRecordStatus::FirstBoot);
 }
 
 #[test]
@@ -172,6 +153,5 @@ fn create_after_loss_removes_first_boot_marker() {
     RecordFile::create_after_loss(dir.path(), &owner()).unwrap();
     let (_, found) = RecordFile::open(dir.path(), &owner()).unwrap();
     assert!(!found.first_boot && found.bytes.is_empty());
-    assert_eq!(record_status(None, 0, found.first_boot), SafetyRecordStatus::RecordMissing);
     assert!(RecordFile::create_after_loss(dir.path(), &owner()).is_err());
 }

@@ -19,7 +19,7 @@ from importlib.machinery import PathFinder, SourceFileLoader
 
 from cryptography.exceptions import InvalidSignature
 
-MODULES = """access agents bundle cbor certificates consensus ed25519 epochs event event_rules genesis keys logs messages
+MODULES = """access agents announced bundle cbor certificates consensus ed25519 epochs events event_rules genesis keys logs messages
 payload peers protobuf receipt records saved schema signatures state state_range statements transactions
 trees""".split()
 # These functions encode, sign, compute or pause a live consumer, and validate no input.
@@ -28,8 +28,8 @@ CHECK = re.compile(r"check|verify|_form$|_signatures$|^(as_code|halves|validator
 BOUNDED = {"Number", "Choice", "Blob", "Text", "ListOf"}
 # Wrong readings of the specification, by function: an expression and its replacement.
 MISTAKES = {
-    "event._producer_half_is_valid": [("ed25519.is_valid_zip215", "ed25519.is_valid_strict")],
-    "event.statement": [("count.to_bytes(2, 'big')", "b''")],
+    "events._producer_half_is_valid": [("ed25519.is_valid_zip215", "ed25519.is_valid_strict")],
+    "events.statement": [("count.to_bytes(2, 'big')", "b''")],
     "keys.signature_is_valid": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
     "certificates.Committee.check_signature": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
     "keys.check_ml_dsa_key": [("VALUES_MIN", "127"), ("VALUES_MIN", "129"), ("min", "max")],

@@ -127,7 +127,7 @@ def code_failures(table: Path):
             # A literal counts as a code only if its prefix is a code group, which excludes `custody.kid`.
             if name in names:
                 yield f"{file.name} {name}", None
-            elif name.split(".")[0] in groups:
+            elif name.split(".")[0] in groups and not name.endswith(".cbor"):
                 yield f"{file.name} {name}", "no such code"
     outcomes = {code["number"]: code["name"] for code in codes if code["class"] in ("final", "author")}
     yield "outcomes", None if outcomes == OUTCOMES else f"expected {outcomes}, found {OUTCOMES}"

@@ -11,7 +11,7 @@ from cybermesh.bundle import Bundle
 from cybermesh.certificates import Committee, check
 from cybermesh.consensus import Decision, ValidatorSet
 from cybermesh.epochs import read_memory
-from cybermesh.event import SignedEvent
+from cybermesh.events import SignedEvent
 from cybermesh.genesis import open_genesis
 from cybermesh.keys import ED25519, KeyList, check_ed25519_key, check_ml_dsa_key
 from cybermesh.logs import are_linked

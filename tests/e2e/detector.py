@@ -1,13 +1,12 @@
-"""The detector that the scenario `python-kills` kills: `detector.py BROKER KEY <addresses`."""
+"""The detector that the scenario `python-kills` kills: `detector.py BROKER <addresses`."""
 
 import sys
 
-from cybermesh import Seqs, SignedProducer, open_key_file
+from cybermesh import Home
 
-FINDING = {"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "entity_kind": "ip", "severity_id": 3}
+FINDING = {"type": "Anomaly.Detected.v1", "entity_kind": "ip", "severity_id": 3}
 
-broker, key = sys.argv[1:]
-producer = SignedProducer({"bootstrap.servers": broker}, "ai.anomalies.v1", open_key_file(key), Seqs(key + ".seqs"))
+producer = Home(kafka={"bootstrap.servers": sys.argv[1]}).producer()
 sent = producer.cursor()
 for number, address in enumerate(sys.stdin, 1):
     if number > sent:

@@ -5,10 +5,8 @@ import (
 	"cmp"
 	"context"
 	"encoding/binary"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"os/exec"
 	"slices"
 	"strings"
 	"sync"
@@ -46,7 +44,7 @@ type ProducerConfig struct {
 	EventBytesMax int
 	// EncryptFor makes Send encrypt each payload, or refuse the event. Only ciphertexts reach the journal and Kafka.
 	EncryptFor *Reader
-	// Highest returns the stream's highest used number, if the journal is new. The default is [HighestOfCluster].
+	// Highest returns the stream's highest used number, if the journal is new. [Home.Producer] asks the nodes.
 	Highest func(ctx context.Context, kid Hash, stream uint32) (uint64, error)
 }
 
@@ -84,28 +82,10 @@ type queued struct {
 	flushed chan struct{}
 }
 
-// HighestOfCluster asks the program `cybermesh` for the proven highest number of a stream.
-func HighestOfCluster(ctx context.Context, kid Hash, stream uint32) (uint64, error) {
-	const exitUnknownStream = 5
-	output, err := exec.CommandContext(ctx, "cybermesh", "--output", "json", "state", "show", "stream", fmt.Sprintf("%s/%d", kid, stream)).Output()
-	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.ExitCode() == exitUnknownStream {
-		return 0, nil
-	} else if ok {
-		err = fmt.Errorf("%w: %s", err, exit.Stderr)
-	}
-	var answer struct {
-		Numbers map[string]uint64
-	}
-	if err := cmp.Or(err, json.Unmarshal(output, &answer)); err != nil {
-		return 0, fmt.Errorf("the journal is new, and `cybermesh` cannot read the stream's highest number: %w", err)
-	}
-	return answer.Numbers["highest_seq"], nil
-}
-
 // NewProducer opens the journal, and begins to send the bundles that an earlier producer left there.
 func NewProducer(ctx context.Context, config ProducerConfig) (p *Producer, err error) {
 	if config.Highest == nil {
-		config.Highest = HighestOfCluster
+		return nil, errors.New("the producer needs the function Highest; Home.Producer sets it")
 	}
 	config.EventBytesMax = min(cmp.Or(config.EventBytesMax, eventBytesMax), eventBytesMax)
 	p = &Producer{

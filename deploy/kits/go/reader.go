@@ -1,16 +1,10 @@
 package cybermesh
 
 import (
-	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
-	"io"
-	"net"
 	"net/http"
 	"net/url"
-	"slices"
 	"sync"
 	"time"
 )
@@ -48,7 +42,7 @@ type Reader struct {
 	HTTP  *http.Client
 
 	lock           sync.Mutex
-	known          *epochs
+	rows           rows
 	row            readerRow
 	decided, asked time.Time
 	node           int
@@ -100,120 +94,17 @@ func (r *Reader) key(event Event, now time.Time) []byte {
 }
 
 func (r *Reader) fetch(ctx context.Context, now time.Time) error {
-	ctx, cancel := context.WithTimeout(ctx, nodeWait)
-	defer cancel()
-	if err := r.fetchEpochs(ctx); err != nil {
-		return err
-	}
-	var answer struct {
-		Proof struct {
-			Rows     [1][]byte
-			Decision jsonProof
-		}
-	}
-	body, err := r.get(ctx, "/v1/state/reader/"+url.PathEscape(r.Name)+"?proof=true&tenant="+url.QueryEscape(r.Tenant))
-	if err := cmp.Or(err, json.Unmarshal(body, &answer)); err != nil {
-		return err
-	}
-	d, err := answer.Proof.Decision.prove(r.Chain, r.known)
-	if err != nil {
-		return err
-	}
+	r.rows = rows{r.Chain, r.Nodes[r.node], r.Token, r.HTTP, r.rows.known}
 	var row readerRow
-	proof, err := verifyState(answer.Proof.Rows[0], d)
-	if err == nil && proof.Value != nil {
-		err = decodeCBOR(*proof.Value, 48<<10, &row)
-	}
-	switch decided := time.UnixMicro(int64(d.TimeUs)); {
+	decided, err := r.rows.read(ctx, "reader/"+url.PathEscape(r.Name), r.Tenant, "\x2b"+r.Tenant+"\x00"+r.Name, now, &row)
+	switch {
 	case err != nil:
 		return err
-	case string(proof.Key) != "\x2b"+r.Tenant+"\x00"+r.Name:
-		return refuse("state_proof.form", "the node proves another row")
-	case now.Sub(decided) > readerAgeMax || row.Revision < r.row.Revision:
-		return refuse("state_proof.height", "the state is old; check the node, and this machine's clock")
+	case row.Revision < r.row.Revision:
+		return refuse("state_proof.height", "the state is old; check the node")
 	case decided.After(r.decided):
 		r.decided = decided
 	}
 	r.row = row
 	return nil
-}
-
-func (r *Reader) fetchEpochs(ctx context.Context) error {
-	if r.known == nil {
-		body, err := r.get(ctx, "/v1/genesis")
-		opened, invalid := openGenesis(body, r.Chain)
-		if err := cmp.Or(err, invalid); err != nil {
-			return err
-		}
-		r.known = newEpochs(opened, r.Chain, nil)
-	}
-	for {
-		var page struct {
-			Changes [][]byte `json:"epoch_changes"`
-		}
-		body, err := r.get(ctx, fmt.Sprint("/v1/epoch-changes?from_epoch=", r.known.newest().epoch))
-		if err := cmp.Or(err, json.Unmarshal(body, &page)); err != nil || len(page.Changes) == 0 {
-			return err
-		}
-		for _, encoded := range page.Changes {
-			change, err := decodeEpochChange(encoded)
-			if err == nil {
-				err = r.known.extend(change)
-			}
-			if err != nil {
-				return err
-			}
-		}
-	}
-}
-
-func (r *Reader) get(ctx context.Context, path string) ([]byte, error) {
-	request, err := http.NewRequestWithContext(ctx, "GET", r.Nodes[r.node]+path, nil)
-	if err != nil {
-		return nil, err
-	}
-	if host := request.URL.Hostname(); r.Token != "" {
-		if request.URL.Scheme != "https" && host != "localhost" && !net.ParseIP(host).IsLoopback() {
-			return nil, fmt.Errorf("a token for %s needs https", host)
-		}
-		request.Header.Set("Authorization", "Bearer "+r.Token)
-	}
-	client := *cmp.Or(r.HTTP, http.DefaultClient)
-	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	answer, err := client.Do(request)
-	if err != nil {
-		return nil, err
-	}
-	defer answer.Body.Close()
-	if answer.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%s answers %s", request.URL, answer.Status)
-	}
-	return io.ReadAll(io.LimitReader(answer.Body, genesisBytesMax))
-}
-
-// A jsonProof is the proof of a decision in an answer of the HTTP API.
-type jsonProof struct {
-	Decision, Certificate, Newer []byte
-	Path                         [][]byte
-}
-
-// prove returns the decision, unless its proof is invalid or rests on retired keys.
-func (j jsonProof) prove(chain Hash, known *epochs) (*decision, error) {
-	d, encoded := new(decision), union{Tag: 1, Content: j.Certificate}
-	if j.Newer != nil {
-		// The byte 0x83 begins an array of three.
-		encoded = union{Tag: 2, Content: slices.Concat([]byte{0x83}, j.Newer, j.Certificate, canonical(j.Path))}
-	}
-	invalid := decodeCBOR(j.Decision, decisionProofBytesMax, d)
-	proof, err := decodeDecisionProof(encoded, d)
-	if err := cmp.Or(invalid, err, proof.checkHistory(d, chain)); err != nil {
-		return nil, err
-	}
-	if err := known.prove(d, proof); err != nil {
-		return nil, err
-	}
-	if known.hasEnded(proof.Top.Epoch) && !proof.Top.endsEpoch() {
-		return nil, refuse("receipt.epoch_ended", "the certificate rests on retired keys")
-	}
-	return d, nil
 }

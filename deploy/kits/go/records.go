@@ -204,7 +204,7 @@ func newVerifier(data []byte, chain Hash, topics []string) (*verifier, error) {
 }
 
 func (v *verifier) judgeEpochChange(data []byte) (Status, error) {
-	change, err := decodeEpochChange(data)
+	change, err := decodeEpochValue(data)
 	if err != nil {
 		return Refused, err
 	}
@@ -218,7 +218,7 @@ func (v *verifier) judgeEpochChange(data []byte) (Status, error) {
 }
 
 func (v *verifier) judgeCommits(data []byte) (Status, error) {
-	record, proof, err := decodeCommits(data)
+	record, proof, err := decodeCommitValue(data)
 	if err != nil {
 		return Refused, err
 	}

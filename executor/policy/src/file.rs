@@ -80,7 +80,7 @@ fn rule(yaml: &Yaml<'_>) -> Result<PolicyRule> {
         name: name(yaml.required("name")?)?,
         condition: condition(yaml.required("condition")?)?,
         require: yaml.optional("require", condition)?,
-        action: yaml.required("action")?.choice("action", Action::ALL, Action::name)?,
+        action: yaml.required("action")?.choice("action", &Action::ALL, Action::name)?,
         trigger: if counts { Some(trigger(yaml)?) } else { None },
         message: yaml.text_or("message", "")?,
     })
@@ -109,10 +109,11 @@ fn quota(yaml: &Yaml<'_>) -> Result<Quota> {
     yaml.allow("condition per events bytes priority")?;
     Ok(Quota {
         condition: yaml.optional("condition", condition)?.unwrap_or_default(),
-        per: yaml.required("per")?.choice("holder", Per::ALL, Per::name)?,
+        per: yaml.required("per")?.choice("holder", &Per::ALL, Per::name)?,
         events: yaml.optional("events", |yaml| rate(yaml, false))?,
         bytes: yaml.optional("bytes", |yaml| rate(yaml, true))?,
-        priority: yaml.optional("priority", |yaml| yaml.choice("priority", Priority::ALL, Priority::name))?,
+        priority: yaml
+            .optional("priority", |yaml| yaml.choice("priority", &Priority::ALL, Priority::name))?,
     })
 }
 

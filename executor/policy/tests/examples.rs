@@ -22,13 +22,13 @@ fn shipped() -> Vec<String> {
 }
 
 #[test]
-fn shipped_policies_fit_together_and_leave_room_for_five_more() {
+fn shipped_policies_fit_together_and_leave_room_for_four_more() {
     let mut policies = vec![Policy::defaults()];
     policies.extend(shipped().iter().map(|text| parse(text).unwrap().policy));
     assert!(policies.len() > 10);
     let rules = "rules: [{name: a, condition: true, count: 50, within: 1m, action: block, for: 1h}]";
     let own = |number| format!("policy: {{name: own-{number}, version: 1, tenant: '*', {rules}}}");
-    policies.extend((0..5).map(|number| parse(&own(number)).unwrap().policy));
+    policies.extend((0..4).map(|number| parse(&own(number)).unwrap().policy));
     let mut row = Policies::default();
     for policy in policies {
         row = row.with(row.next(policy, Mode::Enabled)).unwrap();

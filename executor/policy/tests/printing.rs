@@ -23,7 +23,7 @@ fn text() -> impl Strategy<Value = String> {
 
 fn operand() -> impl Strategy<Value = Operand> {
     prop_oneof![
-        select(TextField::ALL).prop_map(Operand::Field),
+        select(&TextField::ALL[..]).prop_map(Operand::Field),
         "[a-z][a-z0-9_]{0,2}|in|true|false|null|for|package|return|has|all|size".prop_map(Operand::Label),
         text().prop_map(Operand::Literal),
         Just(Operand::Literal(String::new())),
@@ -42,9 +42,9 @@ fn parent(operator: fn(u16) -> Node, below: Vec<Node>) -> Vec<Node> {
 fn condition() -> impl Strategy<Value = Condition> {
     let number = prop_oneof![any::<i64>(), Just(i64::MIN), -1..2_i64];
     let leaf = prop_oneof![
-        select(FlagField::ALL).prop_map(Node::Flag),
-        (select(NumberField::ALL), select(Order::ALL), number).prop_map(Node::Number),
-        (operand(), select(Likeness::ALL), operand()).prop_map(Node::Text),
+        select(&FlagField::ALL[..]).prop_map(Node::Flag),
+        (select(&NumberField::ALL[..]), select(&Order::ALL[..]), number).prop_map(Node::Number),
+        (operand(), select(&Likeness::ALL[..]), operand()).prop_map(Node::Text),
         (operand(), btree_set(text(), 0..3).prop_map(Vec::from_iter)).prop_map(Node::OneOf),
         "[a-z._-]{1,3}".prop_map(Node::Group),
         vec(net(), 0..3).prop_map(|mut nets| {
@@ -77,7 +77,7 @@ fn rule() -> impl Strategy<Value = PolicyRule> {
             _ => Trigger { count, distinct, within_ms, for_ms },
         },
     );
-    ("[a-z0-9._-]{1,3}|---", condition(), option::of(condition()), select(Action::ALL), trigger, text())
+    ("[a-z0-9._-]{1,3}|---", condition(), option::of(condition()), select(&Action::ALL[..]), trigger, text())
         .prop_map(|(name, condition, require, action, trigger, message)| PolicyRule {
             name: Text::new(&name).unwrap(),
             condition,
@@ -93,7 +93,13 @@ fn quota() -> impl Strategy<Value = Quota> {
         (1..2000_u64, 0..40, time(1000, 31 * DAY_MS))
             .prop_map(|(amount, shift, period_ms)| Rate { amount: amount << shift, period_ms })
     };
-    (condition(), select(Per::ALL), option::of(rate()), option::of(rate()), option::of(select(Priority::ALL)))
+    (
+        condition(),
+        select(&Per::ALL[..]),
+        option::of(rate()),
+        option::of(rate()),
+        option::of(select(&Priority::ALL[..])),
+    )
         .prop_map(|(condition, per, events, bytes, priority)| Quota {
             condition,
             per,

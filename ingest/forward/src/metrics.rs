@@ -21,6 +21,7 @@ pub struct SinkMetrics {
     pub(crate) dead_letters: IntCounter,
     pub(crate) failures: IntCounter,
     pub(crate) stopped: IntGauge,
+    pub(crate) ready: IntGauge,
 }
 
 impl SinkMetrics {
@@ -42,6 +43,7 @@ impl SinkMetrics {
                 "failures_total",
                 "Attempts that failed and are repeated.",
             ))?,
+            ready: IntGauge::with_opts(opts("ready", "1 if the newest attempt to deliver has succeeded."))?,
             stopped: IntGauge::with_opts(opts(
                 "stopped",
                 "1 if the sink has stopped and needs an operator.",
@@ -53,6 +55,7 @@ impl SinkMetrics {
         registry.register(Box::new(metrics.dead_letters.clone()))?;
         registry.register(Box::new(metrics.failures.clone()))?;
         registry.register(Box::new(metrics.stopped.clone()))?;
+        registry.register(Box::new(metrics.ready.clone()))?;
         Ok(metrics)
     }
 }

@@ -4,6 +4,7 @@
 //! only if none of its records has given an event, or can still give one.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -155,7 +156,12 @@ async fn answer(
     head: Parts,
     body: Body,
 ) -> Result<Response, Rejection> {
-    let (status, body) = sources.respond(head, body).await?;
+    let (from, uri) = (head.extensions.get::<SocketAddr>().map(SocketAddr::to_string), head.uri.clone());
+    let (status, body) = sources.respond(head, body).await.inspect_err(|rejection| {
+        if rejection.status == StatusCode::UNAUTHORIZED {
+            tracing::warn!(event = "gateway_denied", from, path = uri.path());
+        }
+    })?;
     Ok((status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response())
 }
 

@@ -128,6 +128,11 @@ impl<'a> Gateway<'a> {
         })
     }
 
+    /// Returns whether the gateway has partitions, and reads all of them.
+    pub(crate) fn is_reading(&self) -> bool {
+        !self.streams.is_empty() && self.waiting.is_empty() && self.stalled.is_empty()
+    }
+
     /// Processes one batch. An error consumes the gateway, and the next instance rereads the batch.
     pub fn poll(mut self, signer: &mut dyn GatewaySigner) -> Result<Self, GatewayError> {
         let mut batch = Vec::new();

@@ -10,20 +10,19 @@ use cybermesh_client::submitter::first_recent_state;
 use cybermesh_client::{DenyRules, UnsignedEvent};
 use cybermesh_ingest::kafka::{Connection, TopicSpec, ensure_topics, is_embedded};
 use cybermesh_proto::Kid;
-use cybermesh_service::metrics::start_alone;
+use cybermesh_service::metrics::{readiness, start_alone};
 use cybermesh_service::process::{VERSION, block_on, runtime, shutdown_signal};
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
-use prometheus::Registry;
+use prometheus::{IntGauge, Registry};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};
 
-use crate::direct;
 use crate::encryption::BatchKeys;
 use crate::keys::{Key, Keys, Start};
-use crate::{Gateway as Member, GatewayError, GatewaySigner, Settings, Source, StreamProgress};
+use crate::{Gateway as Member, GatewayError, GatewaySigner, Settings, Source, StreamProgress, direct};
 
 /// Delay between a failure and the next session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -39,6 +38,7 @@ struct Service<'a> {
     /// The Kafka transactional id.
     id: String,
     runtime: &'a Runtime,
+    ready: IntGauge,
 }
 
 /// Runs all sources until a shutdown signal arrives. `connection` is needed for the Kafka sources.
@@ -49,11 +49,13 @@ pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<
     let no_number = |error: getrandom::Error| Failure::file(Path::new("random numbers"), &error.into());
     let id = format!("{}-{:016x}", settings.group, getrandom::u64().map_err(no_number)?);
     let runtime = runtime()?;
+    let ready = readiness(&registry, "gateway")?;
+    ready.set(connection.is_none().into());
     if let Some(address) = start.metrics {
         let address = start_alone(address, &runtime, registry)?;
         tracing::info!(event = "gateway_metrics", address);
     }
-    let kafka = connection.map(|connection| Service { settings, connection, id, runtime: &runtime });
+    let kafka = connection.map(|connection| Service { settings, connection, id, runtime: &runtime, ready });
     let ended = run_sources(settings, &keys, start, &runtime, kafka);
     traces::flush();
     log_counts(settings);
@@ -145,6 +147,7 @@ impl Service<'_> {
                 }
                 Err(error) => tracing::warn!(event = "gateway_retry", %error),
             }
+            self.ready.set(0);
             if shutdown.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {
                 break;
             }
@@ -169,6 +172,7 @@ impl Service<'_> {
         let mut member = Member::new(&connection, self.settings, &self.id)?;
         while shutdown.try_recv() == Err(TryRecvError::Empty) {
             member = member.poll(&mut keys)?;
+            self.ready.set(member.is_reading().into());
         }
         Ok(())
     }

@@ -38,6 +38,8 @@ pub struct Settings {
     pub network: String,
     /// The `tenant` field of all events.
     pub tenant: String,
+    /// The presets that the sources use.
+    pub presets: BTreeSet<String>,
     /// The Kafka topics.
     pub sources: Vec<Source>,
     /// The files, journals, Redis streams and HTTP paths.
@@ -309,6 +311,7 @@ impl Settings {
             listen: file.listen,
             tls: file.tls,
             readers: BTreeSet::new(),
+            presets: file.source.iter().filter_map(|table| table.preset.clone()).collect(),
             has_persons: file.source.iter().any(|table| table.person.is_some()),
             persons: file.persons,
         };
@@ -434,8 +437,8 @@ impl Settings {
 
 /// Checks the two topics of a Kafka source, and returns the topic that receives the events.
 fn output_topic(topic: &str, to: Option<String>) -> Result<String, String> {
-    if topic.starts_with("ai.") || topic.starts_with("control.") {
-        return Err("ai.* and control.* cannot be sources, because their records are signed already or are not events".into());
+    if OUTPUTS.iter().any(|output| topic.starts_with(output)) || topic.starts_with("control.") {
+        return Err("ai.*.v1 and control.* cannot be sources, because their records are signed already or are not events".into());
     }
     to.filter(|to| OUTPUTS.contains(&to.as_str()))
         .ok_or_else(|| format!("`to` must be one of {}", OUTPUTS.join(", ")))

@@ -48,6 +48,7 @@ fn additions_to_the_standard_have_their_documented_values() {
         ("has(record.nothing) || has(record.absent.inner) || has(record.n.inner)", json!(false)),
         ("record.absent == null && null == record.nothing && record.n != null", json!(true)),
         ("'nothing' in record", json!(false)),
+        ("unixMillis('1970-01-02T00:00:00.250Z')", json!(86_400_250)),
         ("record.absent.orValue(2)", json!(2)),
         ("record.n * 0.5", json!(1.5)),
         ("{'3': 'x'}[record.n] + {3: 'y'}['3']", json!("xy")),

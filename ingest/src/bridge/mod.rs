@@ -37,6 +37,7 @@ use cybermesh_api::pb::bridge_client::BridgeClient;
 use cybermesh_api::{ANSWER_BYTES_MAX, pb};
 use cybermesh_client::NodeChannel;
 use cybermesh_service::Failure;
+use prometheus::IntGauge;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -58,6 +59,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Settings {
     /// The settings of the Kafka clients.
     pub connection: Connection,
+    /// The bridge keeps this gauge at 1 while it reaches its node and the brokers, and all topics are safe.
+    pub ready: Option<IntGauge>,
 }
 
 /// Attaches to the node, and runs the bridge until `stop` completes. The function fails when the node ends the call.
@@ -109,7 +112,7 @@ async fn attach(
     // The replies tell why a call has ended, so a failed send needs no error of its own.
     tokio::select! {
         failed = receive(replies, &standing, &inbox) => failed,
-        never = send_reports(&inbound, &requests) => Ok(never),
+        never = send_reports(&inbound, &outbound, &requests, settings.ready) => Ok(never),
     }
 }
 
@@ -132,13 +135,24 @@ async fn receive(
     }
 }
 
-async fn send_reports(link: &Link, requests: &mpsc::Sender<pb::AttachRequest>) -> Infallible {
+async fn send_reports(
+    link: &Link,
+    outbound: &Link,
+    requests: &mpsc::Sender<pb::AttachRequest>,
+    ready: Option<IntGauge>,
+) -> Infallible {
     let mut ticks = interval(REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if let Ok(slot) = requests.reserve().await {
-            slot.send(pb::AttachRequest { bundles: Vec::new(), report: Some(link.take_report()) });
+            let report = link.take_report();
+            if let Some(ready) = &ready {
+                ready.set(
+                    (report.is_reachable && link.topics_are_safe() && outbound.topics_are_safe()).into(),
+                );
+            }
+            slot.send(pb::AttachRequest { bundles: Vec::new(), report: Some(report) });
         }
     }
 }

@@ -58,7 +58,13 @@ pub(super) fn run(link: &Link, specs: &[TopicSpec]) -> Result<(), BridgeError> {
     }
     let mut warned = BTreeSet::new();
     let mut logged: Vec<String> = Vec::new();
+    let mut is_first = true;
     while let Some(problems) = link.retry(|| check(link, specs, &mut warned)) {
+        // A broker describes a topic wrongly while it is still creating the topic.
+        if std::mem::take(&mut is_first) && !problems.is_empty() {
+            link.wait(RETRY_INTERVAL);
+            continue;
+        }
         // Both directions share this number, so each thread adds only its own change.
         let [before, now] = [&logged, &problems].map(|list| u32::try_from(list.len()).unwrap_or(u32::MAX));
         link.report(|report| {

@@ -117,11 +117,12 @@ impl Sender<Partition> {
     /// Sends a record to its partition of `topic`.
     pub(super) fn send_to(&self, topic: &str, record: &OutboundRecord) -> Result<(), KafkaError> {
         let OutboundRecord { partition, key, value, traceparent, .. } = record;
-        let mut message = BaseRecord::with_opaque_to(topic, Box::new(*partition));
+        let name = format!("cybermesh.control.v1.{}", cybermesh_proto::commits::type_of(topic));
+        let mut headers = OwnedHeaders::new().insert(Header { key: "type", value: Some(&name) });
         if traceparent.is_some() {
-            let header = Header { key: TRACEPARENT, value: traceparent.as_ref() };
-            message = message.headers(OwnedHeaders::new().insert(header));
+            headers = headers.insert(Header { key: TRACEPARENT, value: traceparent.as_ref() });
         }
+        let message = BaseRecord::with_opaque_to(topic, Box::new(*partition)).headers(headers);
         self.enqueue(message.partition(kafka_partition(partition.number)).key(&key[..]).payload(&value[..]))
     }
 }

@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use cybermesh_proto::commits::encode_value;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height};
 use cybermesh_verify::{Partition, Topics};
 
@@ -85,7 +85,7 @@ impl Pipeline {
             if partition != self.epochs {
                 unloaded.push((partition, loaded.saturating_add(1)));
             } else if let Some(change) = outbox.epoch_change(Epoch::new(loaded))? {
-                let (seq, value) = (loaded.saturating_add(1), encode_canonical(&change));
+                let (seq, value) = (loaded.saturating_add(1), encode_value(&change));
                 let record = OutboundRecord { partition, seq, key: Vec::new(), value, traceparent: None };
                 self.push(Queued { record, height: change.decision.height, proof: None });
             }

@@ -9,7 +9,7 @@ use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::outbound::heads;
 use cybermesh_fixtures::fake::validator;
 use cybermesh_ingest::relay::{HeightRecords, OutboundRecord, OutboxReader, Standing, StoreReadError};
-use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::commits::{CommitsRecord, encode_value};
 use cybermesh_proto::consensus::{
     AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, OutboxHeads, QuorumSignatures,
 };
@@ -17,7 +17,6 @@ use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_proto::receipt::DecisionProof;
-use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex};
 use cybermesh_verify::{Partition, Topics};
 use prost::Message as _;
@@ -108,7 +107,7 @@ impl Chain {
                 partition,
                 seq,
                 key: Vec::new(),
-                value: encode_canonical(&epoch_change),
+                value: encode_value(&epoch_change),
             });
             self.epoch_changes.push((height, epoch_change));
         }
@@ -121,7 +120,7 @@ impl Chain {
             let decision_proof = DecisionProof::Certificate(certificate(decision));
             let record = CommitsRecord { decision: decision.clone(), decision_proof, heads };
             let partition = self.topics.commits();
-            let value = encode_canonical(&record);
+            let value = encode_value(&record);
             sent.push(OutboundRecord { partition, seq, key: Vec::new(), value, traceparent: None });
             sent.extend(self.leaves(&items, &applied).into_iter().chain(last));
             self.heights.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));

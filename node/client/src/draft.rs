@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use cybermesh_keys::{KeySet, Randomness, Signer as _, encrypt_payload};
-use cybermesh_proto::Refusal;
 use cybermesh_proto::event::{BareEvent, Bundle};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
 use cybermesh_proto::reader::Reader;
+use cybermesh_proto::{Kid, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
@@ -134,18 +134,23 @@ impl Draft {
         let mut events = Vec::new();
         for (index, draft) in drafts.into_iter().enumerate() {
             let blame = |refusal: Refusal| refusal.at_event(u8::try_from(index).unwrap_or(u8::MAX), count);
-            let mut event = draft.into_event(kid.0.as_bytes())?;
-            if let Some(reader) = reader {
-                let encrypted = encrypt_payload(&mut event, reader, now_ms(), None, Randomness::System);
-                encrypted.map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
-            }
-            let bytes = event.encode_to_vec();
+            let bytes = draft.complete(kid, reader)?.encode_to_vec();
             let event = BareEvent::decode(bytes.clone()).map_err(blame).map_err(invalid)?;
             let allowed = rules.check(event.event()).map_err(blame);
             allowed.map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
             events.push(bytes);
         }
         Bundle::decode(sign_bundle(keys, events)?).map_err(invalid)
+    }
+
+    /// Returns the event of a producer, with its payload encrypted for the reader, if one is given.
+    pub fn complete(self, kid: Kid, reader: Option<&Reader>) -> Result<Event, Failure> {
+        let mut event = self.into_event(kid.0.as_bytes())?;
+        if let Some(reader) = reader {
+            let encrypted = encrypt_payload(&mut event, reader, now_ms(), None, Randomness::System);
+            encrypted.map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
+        }
+        Ok(event)
     }
 
     fn into_event(self, producer: &[u8; 32]) -> Result<Event, Failure> {

@@ -26,6 +26,19 @@ pub struct Endpoints {
     /// use TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<PathBuf>,
+    /// The producer as which the client signs by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub producer: Option<OwnProducer>,
+}
+
+/// A producer whose key is in the client's folder.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OwnProducer {
+    /// The key's tenant.
+    pub tenant: String,
+    /// The key file, relative to `endpoints.json`.
+    pub key: PathBuf,
 }
 
 /// The addresses of one node.
@@ -55,6 +68,12 @@ impl Endpoints {
     pub const FILE: &str = "endpoints.json";
     /// Maximum file size, enough for thousands of nodes.
     pub const BYTES_MAX: usize = 1024 * 1024;
+
+    /// Lists nodes without TLS, Kafka or a producer.
+    #[must_use]
+    pub const fn new(genesis: ChainId, nodes: Vec<Endpoint>) -> Self {
+        Self { genesis, nodes, brokers: Vec::new(), tls: None, producer: None }
+    }
 
     /// Parses the content of `endpoints.json`.
     pub fn from_json(bytes: &[u8]) -> Result<Self, Refusal> {
@@ -97,6 +116,7 @@ mod tests {
             nodes,
             brokers: vec!["kafka-1:9092".into()],
             tls: Some("client".into()),
+            producer: Some(OwnProducer { tenant: "acme".into(), key: "producers/shop.key".into() }),
         };
         let folder = tempfile::tempdir().unwrap();
         endpoints.write(folder.path()).unwrap();

@@ -10,7 +10,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use prometheus::proto::MetricFamily;
-use prometheus::{Encoder as _, Registry, TextEncoder};
+use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
@@ -38,6 +38,15 @@ pub async fn serve_alone(listener: TcpListener, registry: Registry) {
         router = router.layer(from_fn(refuse_foreign_host));
     }
     serve(listener, router, |_| true).await;
+}
+
+/// Registers the gauge that `cybermesh health --metrics` reads.
+pub fn readiness(registry: &Registry, service: &str) -> Result<IntGauge, Failure> {
+    let gauge = IntGauge::new(format!("cybermesh_{service}_ready"), "1 while events can pass");
+    let gauge = gauge.and_then(|gauge| registry.register(Box::new(gauge.clone())).map(|()| gauge));
+    gauge.map_err(|error| {
+        Failure::usage(format!("cannot register the metrics: {error}"), "report this as a bug")
+    })
 }
 
 /// Runs [`serve_alone`] in the background. Returns the bound address, which differs from `address` for port 0.

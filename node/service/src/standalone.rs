@@ -112,6 +112,7 @@ impl StandaloneServer {
                         let logged_in = LoggedIn::default();
                         let router = router
                             .layer(Extension(Arc::new(permit)))
+                            .layer(Extension(from))
                             .layer(Extension(Arc::clone(&logged_in)));
                         drop(accepted.send(Accepted { socket, router, from: from.ip(), logged_in }).await);
                     }

@@ -13,10 +13,11 @@ pub(super) fn with_content(answer: Answer, event: &pb::Event, details: &pb::Even
         Some(person) => format!("{}, under the secret of {person}", encryption.reader),
         None => encryption.reader.clone(),
     });
-    let mut answer = answer
-        .optional("title", event.title.as_ref())
-        .optional("labels", optional(&labels.join(" ")))
-        .optional("encrypted for", reader);
+    let mut answer = answer.optional("title", event.title.as_ref());
+    if !labels.is_empty() {
+        answer = answer.field_as("labels", labels.join(" "), serde_json::json!(event.labels));
+    }
+    answer = answer.optional("encrypted for", reader);
 
     if let Some(pb::Migration { operator, from_version }) = &event.migration {
         let text = format!(
@@ -24,7 +25,9 @@ pub(super) fn with_content(answer: Answer, event: &pb::Event, details: &pb::Even
              producer did not",
             event.schema_version
         );
-        answer = answer.field("migration", text).field("payload", String::from_utf8_lossy(&event.payload));
+        answer = answer
+            .field_as("migration", text, serde_json::json!(event.migration))
+            .field("payload", String::from_utf8_lossy(&event.payload));
     }
     let answer = with_attributes(
         answer.optional("agent's key", details.agent_key.as_ref()),

@@ -1,6 +1,7 @@
 //! `cybermesh bridge`: connects one node with Kafka, as the node's child or apart.
 
 use std::io::{self, Read as _, Write as _};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
@@ -11,9 +12,12 @@ use cybermesh_api::pb::ChildSettings;
 use cybermesh_client::{Backoff, connect_parent};
 use cybermesh_ingest::bridge::{self, Settings, confinement};
 use cybermesh_ingest::kafka::{Connection, is_embedded};
+use cybermesh_service::metrics::{readiness, start_alone};
 use cybermesh_service::process::{runtime, shutdown_signal};
 use cybermesh_service::{Exit, Failure};
+use prometheus::{IntGauge, Registry};
 use prost::Message as _;
+use tokio::runtime::Runtime;
 
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::{Answer, LogArgs};
@@ -33,6 +37,9 @@ pub(super) struct Bridge {
     /// As a child of `cybermesh doctor`, only report whether the brokers answer.
     #[arg(long, hide = true, requires = "child")]
     probe: bool,
+    /// Serve /metrics at this address, for `cybermesh health`. The node has the bridge's other metrics.
+    #[arg(long, value_name = "IP:PORT")]
+    metrics: Option<SocketAddr>,
     #[command(flatten)]
     log: LogArgs,
     #[command(flatten)]
@@ -65,8 +72,13 @@ fn child(is_probe: bool) -> Result<(), Failure> {
         let result = is_embedded(&connection).map_err(|error| error.to_string());
         return socket.write_all(serde_json::json!(result).to_string().as_bytes()).map_err(failed);
     }
-    until_ended(async {
-        bridge::run(connect_parent(socket).await?, Settings { connection }, std::future::pending()).await
+    until_ended(runtime()?, async {
+        bridge::run(
+            connect_parent(socket).await?,
+            Settings { connection, ready: None },
+            std::future::pending(),
+        )
+        .await
     })
 }
 
@@ -112,22 +124,28 @@ fn apart(arguments: &Bridge) -> Result<Answer, Failure> {
         return Err(Failure::usage("a bridge serves one node", "name the node with --node"));
     }
     let connection = arguments.brokers.find(&arguments.nodes.find()?)?;
-    until_ended(async {
+    let (registry, runtime) = (Registry::new(), runtime()?);
+    let ready = readiness(&registry, "bridge")?;
+    arguments.metrics.map(|address| start_alone(address, &runtime, registry)).transpose()?;
+    until_ended(runtime, async {
         tokio::select! {
-            () = attach_forever(&arguments.nodes, &connection) => Ok(()),
+            () = attach_forever(&arguments.nodes, &connection, &ready) => Ok(()),
             () = shutdown_signal(false) => Ok(()),
         }
     })?;
     Ok(Answer::new("stopped"))
 }
 
-async fn attach_forever(nodes: &NodeArgs, connection: &Connection) {
+async fn attach_forever(nodes: &NodeArgs, connection: &Connection, ready: &IntGauge) {
     let mut backoff = Backoff::default();
     loop {
         let began = Instant::now();
-        if let Err(failure) = attach(nodes, connection.clone()).await {
+        if let Err(failure) =
+            attach(nodes, Settings { connection: connection.clone(), ready: Some(ready.clone()) }).await
+        {
             log(&failure);
         }
+        ready.set(0);
         if began.elapsed() > STABLE_SESSION {
             backoff = Backoff::default();
         }
@@ -136,15 +154,14 @@ async fn attach_forever(nodes: &NodeArgs, connection: &Connection) {
 }
 
 /// Runs one session. The function reads the credentials anew, so a renewal needs no restart.
-async fn attach(nodes: &NodeArgs, connection: Connection) -> Result<(), Failure> {
+async fn attach(nodes: &NodeArgs, settings: Settings) -> Result<(), Failure> {
     // The client has checked that the node serves the trusted chain.
     let channel = nodes.find()?.client().await?.channel();
-    bridge::run(channel, Settings { connection }, std::future::pending()).await
+    bridge::run(channel, settings, std::future::pending()).await
 }
 
 /// Runs `work`, and then abandons the threads that still wait for a broker. The node has the bridge's positions.
-fn until_ended(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let runtime = runtime()?;
+fn until_ended(runtime: Runtime, work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let ended = runtime.block_on(work);
     runtime.shutdown_background();
     ended

@@ -15,7 +15,7 @@ use cybermesh_server::home::{
 use cybermesh_service::{Failure, SetupError};
 
 use super::init::{ChainArgs, NETWORK, brokers, endpoint, pairs};
-use super::nodes::{parse_genesis, read_endpoints};
+use super::nodes::{parse_genesis, read_endpoints, write_client_folder};
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 
@@ -74,7 +74,7 @@ pub(super) struct Combine {
     /// Public keys (.pub) of a producer that signs rules for any tenant, and verdicts on findings of --tenant.
     #[arg(long, value_name = "FILE")]
     operator: Option<PathBuf>,
-    /// Issue a certificate with the role `bridge` into this subfolder, for a bridge that runs apart (repeatable).
+    /// Make this subfolder the folder of a client with the role `bridge`, for a bridge that runs apart (repeatable).
     #[arg(long, value_name = "NAME")]
     bridge: Vec<String>,
     /// Address of a Kafka broker, for endpoints.json (repeatable).
@@ -178,10 +178,20 @@ fn combine(arguments: &Combine) -> Result<Answer, Failure> {
     }
     let administrators_protection = arguments.protection.read()?;
     let plan = ClusterPlan { administrators_protection, bridges: arguments.bridge.clone(), ..plan };
-    let genesis = combine_cards(dir, plan, &cards, administrators, producers)?.chain();
+    let trusted = combine_cards(dir, plan, &cards, administrators, producers)?;
+    let genesis = trusted.chain();
     let nodes = cards.iter().map(|card| endpoint(&card.node)).collect();
-    let endpoints = Endpoints { genesis, nodes, brokers: arguments.broker.clone(), tls: Some(CLIENT.into()) };
+    let endpoints = Endpoints {
+        genesis,
+        nodes,
+        brokers: arguments.broker.clone(),
+        tls: Some(CLIENT.into()),
+        producer: None,
+    };
     endpoints.write(dir).map_err(|error| Failure::file(dir, &error))?;
+    for bridge in &arguments.bridge {
+        write_client_folder(&dir.join(bridge), &endpoints, &trusted)?;
+    }
     let rows = cards.into_iter().map(|card| vec![card.node.name, card.node.address, card.kid]).collect();
     Ok(Answer::new(format!("created a chain of {} validators in {}", endpoints.nodes.len(), dir.display()))
         .field("genesis", genesis.to_string())

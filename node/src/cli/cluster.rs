@@ -19,10 +19,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
 use super::agent_rows::subject;
-use super::nodes::with_height;
-use super::nodes::{NodeArgs, as_of};
-use super::output::shown;
-use super::output::{Answer, plural};
+use super::nodes::{NodeArgs, as_of, with_height};
+use super::output::{Answer, plural, shown};
 use super::table::{Format, Table};
 
 #[derive(Args)]

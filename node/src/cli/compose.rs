@@ -6,40 +6,44 @@
 //! |---|---|---|
 //! | `.` | `cli` | the service `cli`: token, certificates, and the keys of administrators and producers |
 //! | `node-1` to `node-4` | `node-1` to `node-4` | one node each |
-//! | `bridge-1` to `bridge-4` | `bridge-1` to `bridge-4` | one bridge each: its certificate, and the addresses |
+//! | `bridge-1` to `bridge-4`, `gateway`, `forward` | the same | one service each, as the folder of a client |
 //! | `host` | `cli` | the same; the user copies it to the host, for a gateway, an agent and queries |
 //! | `grafana` | `grafana-password` | Grafana and `cli` |
 //!
 //! **Crashes.** The file `init-volumes.unfinished` exists while the volumes are filled, and no node starts before it is gone.
 //! Files are deleted only if that file exists, or if all nodes have lost their volumes.
 
-use std::fs;
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::Args;
-use cybermesh_client::Endpoints;
+use cybermesh_client::{Endpoints, OwnProducer};
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_server::home::{
     CLIENT_TOKEN, Cluster, ClusterPlan, FirstClient, KeyProtection, NodePlan, OPERATOR_KEY, ProducerPlan,
-    make_folder, write_cluster,
+    write_cluster,
 };
 use cybermesh_service::{Failure, files};
 
 use super::agent::first_ticket;
-use super::first_changes::{self, ALL_PRESETS, add_policies};
+use super::first_changes::{self, TRIAL_POLICIES, add_policies};
 use super::init::{endpoint, write_endpoints};
-use super::nodes::{read_endpoints, read_token};
+use super::nodes::{copy_file, read_endpoints, read_token, write_client_folder};
 use super::output::Answer;
-use crate::local::{SENSOR, SENSOR_KEY};
+use crate::local::{DETECTOR, SENSOR, SENSOR_KEY};
 
 /// The names of the nodes, which are also their host names and their volumes.
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
 /// The names of the bridges, their volumes and their certificates.
 const BRIDGES: [&str; 4] = ["bridge-1", "bridge-2", "bridge-3", "bridge-4"];
+/// The other services that call the nodes, with their roles.
+const SERVICES: [(&str, &str); 2] = [(GATEWAY, "producer"), ("forward", "auditor")];
+const GATEWAY: &str = "gateway";
+/// The producer with whose key the service `gateway` signs.
+const JSON_GATEWAY: &str = "json-gateway";
 const FIRST_PORT: u16 = 7400;
 const BROKER: &str = "kafka:19092";
 const PUBLISHED_BROKER: &str = "127.0.0.1:9092";
@@ -50,22 +54,10 @@ const GRAFANA: &str = "grafana";
 const GRAFANA_PASSWORD: &str = "grafana/password";
 const UNFINISHED: &str = "init-volumes.unfinished";
 
-/// The file `event.json`, which the first commands sign.
-const EVENT: &str = r#"{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1,
- "entity_kind": "ip", "entity_value": "203.0.113.7", "severity_id": 5, "confidence_bp": 9000,
- "payload_text": "port scan"}
-"#;
-
-const FIRST_COMMANDS: [&str; 11] = [
+const FIRST_COMMANDS: [&str; 5] = [
     "docker compose run --rm cli status",
-    "docker compose run --rm cli rule deny 198.51.100.7 --reason test",
-    "docker compose run --rm -T cli event sign event.json --key producers/det-1.key --out - >event.bin",
-    "kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1 event.bin",
-    "docker compose cp node-1:/srv/node/tls/ca.crt .",
-    "AUTH='authorization: Bearer {token}'",
-    "curl --cacert ca.crt -H \"$AUTH\" 'https://127.0.0.1:7402/v1/subjects/203.0.113.7?tenant=acme'",
-    "grpcurl -cacert ca.crt -H \"$AUTH\" 127.0.0.1:7401 cybermesh.api.v1.Query/GetStatus",
-    "docker compose cp init:/srv/cluster/host cluster && export CYBERMESH_HOME=$PWD/cluster",
+    "docker compose run --rm cli event sign --help",
+    "docker compose cp init:/srv/cluster/host/. cluster && export CYBERMESH_HOME=$PWD/cluster",
     "cybermesh gateway --suricata /var/log/suricata/eve.json --home-network 192.168.0.0/16",
     "sudo cybermesh agent --join cluster/agent.ticket --nftables",
 ];
@@ -96,19 +88,31 @@ pub(super) fn init(Volumes { folder }: &Volumes) -> Result<Answer, Failure> {
     }
     let cluster = write_cluster(folder, &plan())?;
     write_endpoints(folder, &cluster, &[BROKER.to_owned()])?;
-    let listed = Endpoints { tls: Some(".".into()), ..read_endpoints(folder)? };
-    for bridge in BRIDGES {
-        listed.write(&folder.join(bridge)).map_err(failed)?;
-    }
-    files::create(&folder.join("event.json"), EVENT.as_bytes())?;
+    write_services(folder, &cluster)?;
     write_grafana_password(folder)?;
-    let mut changes = add_policies(&[ALL_PRESETS.into()], None)?;
+    let mut changes = add_policies(&TRIAL_POLICIES.map(String::from), None)?;
     changes.push(write_host(folder, &cluster)?);
     first_changes::write(&cluster, &KeyProtection::Unencrypted, changes)?;
     // If a power cut brought the marker back, the next run would delete a running chain.
     fs::remove_file(&marker).and_then(|()| fs::File::open(folder)?.sync_all()).map_err(failed)?;
     let answer = Answer::new(format!("created a chain of {} validators", NODES.len()));
     Ok(answer.field("genesis", cluster.genesis.chain().to_string()))
+}
+
+/// Completes the folders of the services. Only the gateway has a producer's key, which no other volume keeps.
+fn write_services(folder: &Path, cluster: &Cluster) -> Result<(), Failure> {
+    let key = PathBuf::from(format!("producers/{JSON_GATEWAY}.key"));
+    copy_file(&folder.join(&key), &folder.join(GATEWAY).join(&key))?;
+    fs::remove_file(folder.join(&key)).map_err(|error| Failure::file(&key, &error))?;
+    for (name, _) in plan().clients() {
+        let producer = (name == GATEWAY).then(|| OwnProducer { tenant: TENANT.into(), key: key.clone() });
+        write_client_folder(
+            &folder.join(name),
+            &Endpoints { producer, ..read_endpoints(folder)? },
+            &cluster.genesis,
+        )?;
+    }
+    Ok(())
 }
 
 /// The host has the ports of a local cluster.
@@ -119,17 +123,13 @@ fn published() -> impl Iterator<Item = NodePlan> {
 /// Writes the cluster's folder for the host, and returns the change that registers its ticket.
 fn write_host(folder: &Path, cluster: &Cluster) -> Result<Action, Failure> {
     let host = folder.join(HOST);
-    for name in [AUTHORITY, CLIENT_TOKEN, OPERATOR_KEY, SENSOR_KEY] {
-        let copy = host.join(name);
-        make_folder(copy.parent().unwrap_or(&host))?;
-        fs::copy(folder.join(name), &copy).map_err(|error| Failure::file(&copy, &error))?;
+    for name in [AUTHORITY, CLIENT_TOKEN, OPERATOR_KEY, SENSOR_KEY, &format!("producers/{DETECTOR}.key")] {
+        copy_file(&folder.join(name), &host.join(name))?;
     }
     let nodes: Vec<_> = published().map(|node| endpoint(&node)).collect();
     let (_, issue) = first_ticket(&host, &cluster.genesis, &nodes, Some(read_token(&host.join(AUTHORITY))?))?;
     let brokers = vec![PUBLISHED_BROKER.to_owned()];
-    let endpoints =
-        Endpoints { genesis: cluster.genesis.chain(), nodes, brokers, tls: cluster.client.clone() };
-    endpoints.write(&host).map_err(|error| Failure::file(&host, &error))?;
+    write_client_folder(&host, &Endpoints { nodes, brokers, ..read_endpoints(folder)? }, &cluster.genesis)?;
     Ok(issue)
 }
 
@@ -139,7 +139,13 @@ fn contents(folder: &Path) -> io::Result<Vec<PathBuf>> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let name = entry.file_name();
-        if name == GRAFANA || NODES.iter().chain(&BRIDGES).any(|volume| name == *volume) {
+        if name == GRAFANA
+            || NODES
+                .iter()
+                .chain(&BRIDGES)
+                .chain(&SERVICES.map(|(name, _)| name))
+                .any(|volume| name == *volume)
+        {
             for inner in fs::read_dir(entry.path())? {
                 paths.push(inner?.path());
             }
@@ -190,10 +196,11 @@ fn plan() -> ClusterPlan {
     ];
     ClusterPlan {
         nodes: NODES.map(node).into(),
-        producers: ["det-1", SENSOR].map(producer).into(),
+        producers: [DETECTOR, SENSOR, JSON_GATEWAY].map(producer).into(),
         operator_tenant: Some(TENANT.to_owned()),
         partitions: 4,
         bridges: BRIDGES.map(str::to_owned).into(),
+        services: SERVICES.into(),
         first_client: FirstClient::Token,
         settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
         ..ClusterPlan::local(0, FIRST_PORT)
@@ -217,21 +224,23 @@ pub(super) fn introduce(Volumes { folder }: &Volumes) -> Result<Answer, Failure>
     let genesis = read_endpoints(folder)?.genesis;
     let grpc: Vec<_> = published().map(|node| node.grpc.to_string()).collect();
     let http: Vec<_> = published().map(|node| format!("https://{}", node.http)).collect();
-    let commands = FIRST_COMMANDS.map(|command| vec![command.replace("{token}", &token)]);
-    Ok(Answer::new("four validators with their bridges, Apache Kafka, Prometheus and Grafana, on this machine's loopback")
-        .field("genesis", genesis.to_string())
-        .field("token", token)
-        .field_as("gRPC", grpc.join("  "), grpc)
-        .field_as("HTTP", http.join("  "), http)
-        .field("console", format!("https://127.0.0.1:7402/#genesis={genesis}"))
-        .field(
-            "note",
-            "the browser warns, because it does not know the cluster's CA; the console asks for the token",
-        )
-        .field("Kafka", PUBLISHED_BROKER)
-        .field("Prometheus", "http://127.0.0.1:9090")
-        .field("Grafana", "http://127.0.0.1:3000")
-        .field("Grafana user", "admin")
-        .field("Grafana password", password)
-        .table("commands", &["first commands"], commands.into()))
+    let commands = FIRST_COMMANDS.map(|command| vec![command.to_owned()]);
+    Ok(Answer::new(
+        "four validators, their services, Apache Kafka, Prometheus and Grafana, on this machine's loopback",
+    )
+    .field("genesis", genesis.to_string())
+    .field("token", token)
+    .field_as("gRPC", grpc.join("  "), grpc)
+    .field_as("HTTP", http.join("  "), http)
+    .field("console", format!("https://127.0.0.1:7402/#genesis={genesis}"))
+    .field(
+        "note",
+        "the browser warns, because it does not know the cluster's CA; the console asks for the token",
+    )
+    .field("Kafka", PUBLISHED_BROKER)
+    .field("Prometheus", "http://127.0.0.1:9090")
+    .field("Grafana", "http://127.0.0.1:3000")
+    .field("Grafana user", "admin")
+    .field("Grafana password", password)
+    .table("commands", &["first commands"], commands.into()))
 }

@@ -3,25 +3,21 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_answers::format_bp;
-use cybermesh_answers::pb;
+use cybermesh_answers::{format_bp, pb};
 use cybermesh_client::{DRAFT_BYTES_MAX, DenyRules, Draft};
-use cybermesh_keys::{Fast, read_public_file};
+use cybermesh_keys::{Fast, KeySet, read_public_file};
 use cybermesh_proto::Digest;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
-use cybermesh_proto::event_type::{is_evidence, is_reserved};
 use cybermesh_proto::limits::BUNDLE_BYTES_MAX;
-use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::{Failure, files};
 
 use super::agent_rows::{subject, with_content};
 use super::nodes::NodeArgs;
-use super::operator;
-use super::outcome;
 use super::output::{Answer, Format, plural, severity_name};
 use super::passphrase::PassphraseFile;
-use super::reader;
 use super::search::{case, list};
+use super::sign_lines::{LineSigner, warn_without_confidence};
+use super::{operator, outcome, reader};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -36,19 +32,14 @@ pub(super) enum Command {
     /// action in its type, such as Settled in Payment.Settled.v1. Only applied events set a status. The command proves each
     /// event. That no event is missing is only the node's word.
     Case(case::Case),
-    /// Sign an event written as JSON with the field names of event.proto.
+    /// Sign lines of JSON, and write lines for the topic ai.anomalies.v1.
     ///
-    /// The required fields are type, network, tenant, seq, entity_kind and entity_value. The command fills in
-    /// the producer, the content hash and a missing time. The weight of a finding depends on severity_id (1
-    /// to 6) and confidence_bp (1 to 10000). The payload is `payload_text` or `payload_hex`. Each event of a
-    /// key needs the next seq. Policies read `labels`, such as `{"service": "ssh"}`, and `title` is one line for people.
+    /// Example: `echo '{"type":"Anomaly.Detected.v1","entity_kind":"ip","entity_value":"203.0.113.7","severity_id":5,"confidence_bp":9000}'
+    /// | cybermesh event sign | kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1`
     ///
-    /// The output is a bundle. Up to 256 events in one file, with one stream and consecutive numbers, share its signature.
-    ///
-    /// This example works with `cybermesh dev` (producers/edge-1.key) and `docker compose up` (producers/det-1.key):
-    /// `{"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "entity_kind":
-    /// "ip", "entity_value": "203.0.113.7", "severity_id": 5, "confidence_bp": 9000, "payload_text": "port
-    /// scan"}`
+    /// Key, network, tenant and numbers come from the folder in CYBERMESH_HOME. The weight of a finding depends on severity_id (1
+    /// to 6) and confidence_bp (1 to 10000). The payload is `payload_text` or `payload_hex`. Policies read `labels`, such as
+    /// `{"service": "ssh"}`, and `title` is one line for people. The command names each bad line, signs the others, and then exits with 2.
     Sign(Sign),
     /// Check the encoding, fields and signatures of a bundle or a signed event.
     Verify(Verify),
@@ -67,16 +58,17 @@ pub(super) enum Command {
 
 #[derive(Args)]
 pub(super) struct Sign {
-    /// One or more events as JSON; `-` is standard input.
+    /// The events as JSON; `-` is standard input.
+    #[arg(default_value = "-")]
     event: PathBuf,
-    /// The producer's key file.
+    /// The producer's key file. The default comes from endpoints.json.
     #[arg(long)]
-    key: PathBuf,
-    /// Output file for the bundle; `-` is standard output.
+    key: Option<PathBuf>,
+    /// Write one binary bundle to this file; `-` is standard output. Its up to 256 events name their own network, tenant and seq.
     #[arg(long)]
-    out: PathBuf,
+    out: Option<PathBuf>,
     /// Overwrite the output file if it exists.
-    #[arg(long)]
+    #[arg(long, requires = "out")]
     force: bool,
     /// Encrypt each payload for this reader of the tenant. Only this option needs a node, which proves the reader's keys.
     #[arg(long, value_name = "READER")]
@@ -119,41 +111,62 @@ pub(super) fn run(command: Command, format: Format) -> Result<Answer, Failure> {
 }
 
 fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
+    if let (Some(key), Some(out)) = (&sign.key, &sign.out) {
+        return sign_file(sign, &sign.passphrase.open(key)?, out);
+    }
+    let (folder, Some(endpoints)) = sign.nodes.endpoints()? else {
+        return Err(Failure::usage(
+            "no client's folder is configured",
+            "start `cybermesh dev`, or set CYBERMESH_HOME to the folder of endpoints.json",
+        ));
+    };
+    let (file, passphrase) = match (&sign.key, &endpoints.producer) {
+        (Some(file), _) => (file.clone(), sign.passphrase.clone()),
+        (None, Some(own)) => (folder.join(&own.key), sign.passphrase.or_of_cluster(&folder)),
+        (None, None) => {
+            return Err(Failure::usage(
+                "endpoints.json names no producer",
+                "pass --key, or use a folder from `cybermesh auth register --signs`",
+            ));
+        }
+    };
+    let keys = passphrase.open(&file)?;
+    if let Some(out) = &sign.out {
+        return sign_file(sign, &keys, out);
+    }
+
+    let signer = LineSigner::new(&keys, &file, &folder, endpoints)?;
+    let reader = || {
+        sign.encrypt_for.as_ref().map(|name| reader::proven(&sign.nodes, &signer.tenant, name)).transpose()
+    };
+    signer.run(&sign.event, reader).map(|()| Answer::empty())
+}
+
+fn sign_file(sign: &Sign, keys: &KeySet, out: &Path) -> Result<Answer, Failure> {
     let drafts = Draft::all_from_json(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
-    let keys = sign.passphrase.open(&sign.key)?;
     let reader = match (&sign.encrypt_for, drafts.first()) {
         (Some(name), Some(first)) => Some(reader::proven(&sign.nodes, first.tenant(), name)?),
         _ => None,
     };
-    let bundle = Draft::sign_for(reader.as_ref(), drafts, &keys, &DenyRules::default())?;
+    let bundle = Draft::sign_for(reader.as_ref(), drafts, keys, &DenyRules::default())?;
     let record = bundle.received();
-    if bundle.events().iter().any(|signed| lacks_confidence(signed.event())) {
-        eprintln!(
-            "warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)"
-        );
-    }
-    if sign.out == Path::new("-") {
-        files::create(&sign.out, record)?;
+    warn_without_confidence(bundle.events().iter().map(|signed| signed.event()));
+    if out == Path::new("-") {
+        files::create(out, record)?;
         return Ok(Answer::empty());
     }
-    if !sign.out.is_file() {
-        files::create(&sign.out, record)?;
+    if !out.is_file() {
+        files::create(out, record)?;
     } else if sign.force {
-        files::replace(&sign.out, record)?;
+        files::replace(out, record)?;
     } else {
-        let what = format!("{} already exists", sign.out.display());
+        let what = format!("{} already exists", out.display());
         return Err(Failure::usage(what, "pass --force to overwrite the file, or choose another name"));
     }
     let answer =
         describe(bundle.events(), |name| format!("signed: {name} of {}", bundle.first().event().tenant));
-    let answer = answer.field("file", sign.out.display().to_string());
+    let answer = answer.field("file", out.display().to_string());
     Ok(answer.field_as("bytes", record.len().to_string(), record.len()))
-}
-
-/// Returns whether the event is a finding with confidence 0.
-fn lacks_confidence(event: &Event) -> bool {
-    let is_finding = !is_reserved(&event.r#type) && !is_evidence(&event.r#type);
-    is_finding && event.confidence_bp == 0
 }
 
 fn verify_event(verify: &Verify) -> Result<Answer, Failure> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use cybermesh_server::config::Config;
+use cybermesh_server::home::FIRST_CHANGES;
 use cybermesh_service::{Exit, Failure};
 use serde_json::Value;
 
@@ -21,10 +22,32 @@ const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub(super) struct Health {
     #[command(flatten)]
     home: NodeHome,
+    /// Ask the bridge, gateway or forwarder that has this address as its --metrics, instead of a node.
+    #[arg(long, value_name = "IP:PORT")]
+    metrics: Option<SocketAddr>,
+}
+
+/// A service is ready if each of its metrics `…_ready` is 1.
+fn of_service(address: SocketAddr) -> Result<Answer, Failure> {
+    let unready = |why: String| {
+        Failure::unhealthy(format!("the service at {address} is not ready: {why}"), "read its log")
+    };
+    let page = get(address, "/metrics").map_err(|error| unready(error.to_string()))?;
+    let gauges = page
+        .lines()
+        .filter(|line| line.split([' ', '{']).next().is_some_and(|name| name.ends_with("_ready")));
+    match gauges.min_by_key(|line| line.ends_with(" 1")) {
+        Some(line) if line.ends_with(" 1") => Ok(Answer::new("the service is ready")),
+        line => Err(unready(line.unwrap_or("it reports no readiness").to_owned())),
+    }
 }
 
 pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
-    let config = Config::load(&arguments.home.folder()?.join("config.toml"), &[])?;
+    if let Some(address) = arguments.metrics {
+        return of_service(address);
+    }
+    let home = arguments.home.folder()?;
+    let config = Config::load(&home.join("config.toml"), &[])?;
     let listen = config.admin.listen;
     let body = match readiness(listen) {
         Ok(body) => body,
@@ -39,6 +62,11 @@ pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
         .field_as("links", body["links"].to_string(), body["links"].clone());
     if body["state"] != "ready" {
         return Ok(answer.field("because", text("reason")).with_exit(Exit::Unhealthy));
+    }
+    if std::fs::read_dir(home.join(FIRST_CHANGES)).is_ok_and(|mut files| files.next().is_some()) {
+        return Ok(answer
+            .field("but", format!("the changes in {FIRST_CHANGES}/ are not decided yet"))
+            .with_exit(Exit::Unhealthy));
     }
     // A node decides without Kafka, so a problem of its bus is no reason to restart it.
     Ok(match bus_problem(listen) {

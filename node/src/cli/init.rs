@@ -19,6 +19,7 @@ use super::first_changes::{self, add_policies};
 use super::nodes::{parse_genesis, read_endpoints};
 use super::output::Answer;
 use super::passphrase::{PassphraseFile, new_protection};
+use crate::local::first_producer;
 
 /// The default name of a network.
 pub(super) const NETWORK: &str = "cybermesh";
@@ -258,7 +259,8 @@ pub(super) fn write_endpoints(folder: &Path, cluster: &Cluster, brokers: &[Strin
     let nodes = cluster.nodes.iter().map(|created| endpoint(&created.node)).collect();
     let genesis = cluster.genesis.chain();
     let tls = cluster.client.clone();
-    let endpoints = Endpoints { genesis, nodes, brokers: brokers.to_vec(), tls };
+    let producer = first_producer(&cluster.genesis, &cluster.producers);
+    let endpoints = Endpoints { genesis, nodes, brokers: brokers.to_vec(), tls, producer };
     endpoints.write(folder).map_err(|error| Failure::file(folder, &error))
 }
 

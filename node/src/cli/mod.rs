@@ -50,6 +50,7 @@ mod rule_rows;
 mod rules;
 mod run;
 mod search;
+mod sign_lines;
 mod snapshot;
 mod state;
 mod table;

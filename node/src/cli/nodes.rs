@@ -9,14 +9,15 @@ use cybermesh_answers::{ms, optional, pb};
 use cybermesh_client::{Channels, Cluster, Endpoint, Endpoints};
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{ChainId, Digest};
-use cybermesh_server::home::CLIENT_TOKEN;
+use cybermesh_server::home::{CLIENT_TOKEN, GENESIS, make_folder};
 use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
 use cybermesh_service::tls::TlsSettings;
 use cybermesh_service::{Failure, files};
 
-use super::output::Answer;
-use super::output::note_dev;
+use super::output::{Answer, note_dev};
 use crate::local::pointer;
 
 /// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME, in the working
@@ -102,7 +103,7 @@ impl NodeArgs {
     }
 
     /// Returns the folder of the cluster, and its endpoints.
-    fn endpoints(&self) -> Result<(PathBuf, Option<Endpoints>), Failure> {
+    pub(super) fn endpoints(&self) -> Result<(PathBuf, Option<Endpoints>), Failure> {
         let home = std::env::var_os("CYBERMESH_HOME").map(PathBuf::from);
         let mut folders = home.iter().cloned().chain([PathBuf::from(".")]);
         if let Some(folder) = folders.find(|folder| folder.join(Endpoints::FILE).exists()) {
@@ -192,9 +193,12 @@ fn height_and_age(height: u64, made_ms: u64) -> String {
     )
 }
 
-/// Adds the proven height of an answer.
+/// Adds the proven height of an answer, and the lists that the node has refused without proof.
 pub(super) fn with_height(answer: Answer, as_of: Option<&pb::AsOf>) -> Answer {
-    answer.optional("proven", as_of.map(|as_of| height_and_age(as_of.height, ms(as_of.time))))
+    let Some(pb::AsOf { height, time, withheld, .. }) = as_of else { return answer };
+    answer
+        .field("proven", height_and_age(*height, ms(*time)))
+        .optional("not readable", optional(&withheld.join(", ")))
 }
 
 /// Adds the proven height of a list, and the scopes for which no row is missing from it.
@@ -206,8 +210,7 @@ pub(super) fn with_proof(answer: Answer, as_of: Option<&pb::AsOf>, scope: Option
         (_, [tenant]) => format!("tenant {tenant}"),
         (_, tenants) => format!("tenants {}", tenants.join(", ")),
     });
-    let withheld = as_of.and_then(|as_of| optional(&as_of.withheld.join(", ")));
-    with_height(answer, as_of).optional("complete for", complete).optional("not readable", withheld)
+    with_height(answer, as_of).optional("complete for", complete)
 }
 
 /// Reads `endpoints.json` in a folder.
@@ -215,6 +218,22 @@ pub(super) fn read_endpoints(folder: &Path) -> Result<Endpoints, Failure> {
     let file = folder.join(Endpoints::FILE);
     let endpoints = Endpoints::from_json(&files::read(&file, Endpoints::BYTES_MAX)?);
     endpoints.map_err(|refusal| Failure::refused(format!("{} is invalid", file.display()), refusal))
+}
+
+/// Writes the public part of a client's folder.
+pub(super) fn write_client_folder(
+    folder: &Path,
+    endpoints: &Endpoints,
+    genesis: &TrustedGenesis,
+) -> Result<(), Failure> {
+    files::create(&folder.join(GENESIS), &encode_canonical(genesis.genesis()))?;
+    endpoints.write(folder).map_err(|error| Failure::file(folder, &error))
+}
+
+/// Copies a file into a client's folder.
+pub(super) fn copy_file(from: &Path, to: &Path) -> Result<(), Failure> {
+    to.parent().map(make_folder).transpose()?;
+    std::fs::copy(from, to).map(drop).map_err(|error| Failure::file(from, &error))
 }
 
 fn endpoint_at(address: &str) -> Endpoint {
@@ -267,6 +286,28 @@ impl BrokerArgs {
     /// Returns whether any broker is configured.
     pub(super) fn are_known(&self, cluster: &Cluster) -> bool {
         !self.broker.is_empty() || !cluster.brokers.is_empty()
+    }
+}
+
+/// The option `--genesis` of the commands that ask no node.
+#[derive(Args)]
+pub(super) struct GenesisArg {
+    /// The genesis hash you trust: 64 hex digits. The default comes from endpoints.json in CYBERMESH_HOME.
+    #[arg(long, env = "CYBERMESH_GENESIS")]
+    genesis: Option<String>,
+}
+
+impl GenesisArg {
+    /// The working directory does not count, because its files may come from the party whose proof is in doubt.
+    pub(super) fn trusted(&self) -> Result<ChainId, Failure> {
+        match (&self.genesis, std::env::var_os("CYBERMESH_HOME").filter(|home| !home.is_empty())) {
+            (Some(hash), _) => parse_genesis(hash),
+            (None, Some(home)) => Ok(read_endpoints(home.as_ref())?.genesis),
+            (None, None) => Err(Failure::usage(
+                "no trusted genesis hash is configured",
+                "pass --genesis, or set CYBERMESH_HOME",
+            )),
+        }
     }
 }
 

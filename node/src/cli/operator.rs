@@ -310,7 +310,7 @@ async fn only_rule(
             .collect(),
     };
     for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
-        for &origin in Origin::ALL {
+        for origin in Origin::ALL {
             let row = sender.client.row(keys::rule(subject, scope, origin, action.into()), 0).await?;
             if let Some(value) = row.proof.value {
                 found.push(read::<RuleRow>(value.as_slice())?.action);

@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use cybermesh_answers::{format_bp, pb};
 use cybermesh_client::{Client, Cluster, ProvenItem, Sent, send};
 use cybermesh_ingest::dlq_entry::{INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
+use cybermesh_ingest::source::{Record, bundle_bytes};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{Bundle, SignedEvent};
@@ -23,8 +24,7 @@ use cybermesh_verify::Assurance;
 use super::agent_rows::{subject, with_content};
 use super::decrypt::Decryption;
 use super::dlq;
-use super::nodes::with_height;
-use super::nodes::{BrokerArgs, NodeArgs};
+use super::nodes::{BrokerArgs, NodeArgs, with_height};
 use super::output::Answer;
 use super::rule_rows::about;
 
@@ -75,15 +75,18 @@ pub(super) struct Receipt {
     nodes: NodeArgs,
 }
 
+/// Returns the bundle in a line of `event sign`, and all other input as it is.
+fn without_envelope(bytes: Vec<u8>) -> Vec<u8> {
+    bundle_bytes(&Record { value: Some(bytes.clone()), ..Record::default() })
+        .map_or(bytes, |bundle| bundle.into_owned())
+}
+
 /// Runs `cybermesh event send`.
 pub(super) fn send_event(arguments: &Send) -> Result<Answer, Failure> {
-    let bytes = files::read(&arguments.event, ITEM_BYTES_MAX)?;
+    let bytes = without_envelope(files::read(&arguments.event, ITEM_BYTES_MAX)?);
     if bytes.starts_with(b"{") {
         let what = format!("{} is JSON, not a signed event", arguments.event.display());
-        return Err(Failure::usage(
-            what,
-            "sign the event with `cybermesh event sign`, and send the output file",
-        ));
+        return Err(Failure::usage(what, "send one line or file from `cybermesh event sign`"));
     }
     match Bundle::decode(bytes.clone()) {
         Ok(bundle) if bundle.events().len() > 1 => send_bundle(arguments, &bundle),
@@ -126,7 +129,7 @@ fn send_bundle(arguments: &Send, bundle: &Bundle) -> Result<Answer, Failure> {
 
 /// Decodes a bundle, or one signed event of a larger bundle.
 pub(super) fn decode_events(bytes: &[u8]) -> Result<Vec<SignedEvent>, Refusal> {
-    match Bundle::decode(bytes.to_vec()) {
+    match Bundle::decode(without_envelope(bytes.to_vec())) {
         Ok(bundle) => Ok(bundle.events().to_vec()),
         Err(refusal) => SignedEvent::decode(bytes).map(|event| vec![event]).map_err(|_| refusal),
     }

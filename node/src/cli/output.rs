@@ -20,6 +20,7 @@ pub(super) const SEVERITIES: [&str; 7] =
     ["unknown", "informational", "low", "medium", "high", "critical", "fatal"];
 
 /// The output of a command: a headline, then labelled fields, then tables.
+#[derive(Default)]
 pub(super) struct Answer {
     headline: String,
     fields: Vec<(&'static str, String, Value)>,
@@ -38,16 +39,7 @@ pub(super) struct Answer {
 impl Answer {
     /// Creates an answer with this headline.
     pub(super) fn new(headline: impl Into<String>) -> Self {
-        Self {
-            headline: headline.into(),
-            fields: Vec::new(),
-            json_fields: Map::new(),
-            text_fields: None,
-            document: String::new(),
-            tables: Vec::new(),
-            ending: String::new(),
-            exit: None,
-        }
+        Self { headline: headline.into(), ..Self::default() }
     }
 
     /// Creates an answer that prints nothing, for commands that write to standard output themselves.
@@ -96,6 +88,12 @@ impl Answer {
     /// Adds the text of a file, which JSON has under `name`.
     pub(super) fn document(self, name: &'static str, text: String) -> Self {
         Self { document: format!("\n{text}"), ..self.json_field(name, text) }
+    }
+
+    /// Appends the answer of a second step, which JSON has under `name`.
+    pub(super) fn followed_by(self, name: &'static str, next: Self) -> Self {
+        Self { ending: format!("\n{}", next.to_text()), exit: self.exit.or(next.exit), ..self }
+            .json_field(name, next.to_json())
     }
 
     /// Replaces the headline.

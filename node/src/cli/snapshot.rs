@@ -22,8 +22,9 @@ use tokio::time::timeout;
 use tonic::Streaming;
 
 use super::node_home::NodeHome;
-use super::nodes::{NodeArgs, as_of, parse_genesis};
+use super::nodes::{NodeArgs, as_of};
 use super::output::{Answer, Format};
+use crate::cli::nodes::GenesisArg;
 
 /// The command gives up when a node sends no piece for 60 s.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,9 +46,8 @@ pub(super) enum Command {
     Verify {
         /// The snapshot file, or `-` for standard input.
         file: PathBuf,
-        /// The genesis hash you trust: 64 hex digits.
-        #[arg(long, env = "CYBERMESH_GENESIS")]
-        genesis: String,
+        #[command(flatten)]
+        genesis: GenesisArg,
     },
     /// Build the state store of a stopped node from a snapshot file.
     ///
@@ -75,7 +75,7 @@ pub(super) fn run(command: &Command, format: Format) -> Result<Answer, Failure> 
             Ok(Answer::empty())
         }
         Command::Save { file, nodes } => block_on(save(file, nodes)),
-        Command::Verify { file, genesis } => verify(file, open(file)?, None, parse_genesis(genesis)?),
+        Command::Verify { file, genesis } => verify(file, open(file)?, None, genesis.trusted()?),
         Command::Load { file, home } => load(file, &Home::open(home.folder()?, &[])?),
     }
 }

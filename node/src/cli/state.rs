@@ -65,7 +65,8 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
         None => Answer::new(format!("the state has no row for {name}")).with_exit(Exit::NotFound),
         Some(_) => describe(Answer::new(name), &row),
     };
-    Ok(with_height(answer, row.as_of.as_ref()).of(&row))
+    let tenants = row.as_of.as_ref().and_then(|as_of| cybermesh_answers::optional(&as_of.tenants.join(", ")));
+    Ok(with_height(answer, row.as_of.as_ref()).optional("searched tenants", tenants).of(&row))
 }
 
 fn describe(answer: Answer, row: &pb::Row) -> Answer {

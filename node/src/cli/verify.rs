@@ -18,9 +18,9 @@ use cybermesh_verify::{
 };
 
 use super::agent_rows::with_content;
-use super::nodes::parse_genesis;
 use super::output::Answer;
 use super::records::{self, Records};
+use crate::cli::nodes::GenesisArg;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -48,9 +48,8 @@ pub(super) enum Command {
 pub(super) struct Receipt {
     /// The receipt; `-` is standard input.
     receipt: PathBuf,
-    /// The genesis hash you trust: 64 hex digits.
-    #[arg(long, env = "CYBERMESH_GENESIS")]
-    genesis: String,
+    #[command(flatten)]
+    genesis: GenesisArg,
     /// Record the epoch changes in this file, and refuse receipts that contradict the file.
     #[arg(long)]
     memory: Option<PathBuf>,
@@ -65,7 +64,7 @@ pub(super) struct Receipt {
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
     match command {
         Command::Receipt(receipt) => check(&receipt),
-        Command::Records(records) => records::check(&records, parse_genesis(&records.genesis)?),
+        Command::Records(records) => records::check(&records, records.genesis.trusted()?),
         Command::Page { out } => write_page(&out),
     }
 }
@@ -84,7 +83,7 @@ fn write_page(out: &Path) -> Result<Answer, Failure> {
 }
 
 fn check(arguments: &Receipt) -> Result<Answer, Failure> {
-    let chain = parse_genesis(&arguments.genesis)?;
+    let chain = arguments.genesis.trusted()?;
     let memory = remembered(arguments, chain)?;
     let producer = arguments.producer.as_ref().map(|path| read_public_file(path)?.key_list()).transpose()?;
     let trust = Trust { chain, memory: memory.as_ref(), producer: producer.as_ref() };

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use cybermesh_api::pb;
-use cybermesh_client::{Channels, Client, Endpoint, Endpoints};
+use cybermesh_client::{Channels, Client, Endpoint, Endpoints, OwnProducer};
 use cybermesh_ingest::bridge::{inbound_topics, outbound_topics};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker};
 use cybermesh_proto::event::Demand;
@@ -24,6 +24,8 @@ use crate::produce::SignatureMode;
 pub const AGENT_HOME: &str = "agent";
 /// The ticket's file in the folder of `cybermesh dev`.
 pub const AGENT_TICKET: &str = "agent.ticket";
+/// The first producer of `dev` and of compose, whose critical anomalies the ready policy blocks.
+pub(crate) const DETECTOR: &str = "detector";
 /// The producer with whose key the gateway signs by default.
 pub const SENSOR: &str = "sensor";
 /// That producer's key file in a cluster's folder.
@@ -218,7 +220,8 @@ impl LocalCluster {
     pub fn endpoints(&self) -> Endpoints {
         let nodes = self.nodes.iter().map(LocalNode::endpoint).collect();
         let brokers = self.broker().map(str::to_owned).into_iter().collect();
-        Endpoints { genesis: self.chain, nodes, brokers, tls: self.tls.clone() }
+        let producer = first_producer(&self.genesis, &self.producers);
+        Endpoints { genesis: self.chain, nodes, brokers, tls: self.tls.clone(), producer }
     }
 
     /// Returns the settings with which a command reaches the nodes.
@@ -283,6 +286,16 @@ impl Drop for LocalCluster {
     }
 }
 
+/// Returns the producer of a new cluster's first key file.
+pub(crate) fn first_producer(genesis: &TrustedGenesis, files: &[PathBuf]) -> Option<OwnProducer> {
+    let name = files.first()?.file_stem()?;
+    let registered = genesis.genesis().registry.iter().find(|key| name == key.subject.as_str())?;
+    Some(OwnProducer {
+        tenant: registered.tenant.to_string(),
+        key: format!("producers/{}.key", registered.subject).into(),
+    })
+}
+
 /// Creates a temporary folder that other users cannot enter, whatever the umask is.
 pub(crate) fn private_tempdir() -> io::Result<tempfile::TempDir> {
     tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()
@@ -295,7 +308,7 @@ pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
     })
 }
 
-/// Adds an operator, a sensor and three detectors of two tenants to `plan`. No key's score blocks a subject alone.
+/// Adds an operator, a sensor and four detectors of two tenants to `plan`. No key's score blocks a subject alone.
 /// `demand` sets the required signatures.
 fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
     let detector = |name: &str, tenant: &str| ProducerPlan {
@@ -304,6 +317,7 @@ fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
         ..ProducerPlan::detector(name, tenant)
     };
     let producers = vec![
+        detector(DETECTOR, "acme"),
         detector("edge-1", "acme"),
         detector("edge-2", "acme"),
         detector("mail-1", "globex"),

@@ -123,6 +123,8 @@ async fn invalid_field_is_named_and_an_unknown_subject_is_not_blocked() {
     }
     refused!("subject:", {}, get_subject);
     refused!("kind:", { "subject": ADDRESS, "kind": "IP" }, get_subject);
+    refused!("kind:", { "filter": { "kind": "IP" } }, list_events);
+    refused!("type:", { "filter": { "type": ["Anomaly.*"] } }, list_events);
     refused!("tenant:", { "tenant": "acme//a" }, list_rules, list_pending_rules, list_policies, list_agents, watch_rules);
     for token in ["x", "ff"] {
         refused!("page_token:", { "page_token": token }, list_rules, list_pending_rules, list_policies, list_agents);

@@ -314,8 +314,16 @@ async fn questions_about_a_true_and_a_false_candidate_have_the_same_answers() {
                 format!("/v1/events/{id}"),
             ]
         };
+        // An answer repeats the address, and proves its absence from the client's own rows by a path that depends on it.
+        let answer = async |path: &str, host| {
+            let mut body = client.get(path).await.json().await;
+            if let Some(rows) = body.pointer_mut("/proof/rows") {
+                *rows = rows.as_array().unwrap().len().into();
+            }
+            body.to_string().replace(&format!("{NETWORK}1.{host}"), "")
+        };
         for (right, wrong) in paths(TRUE_HOST).iter().zip(paths(TRUE_HOST + 1)) {
-            let differs = client.get(right).await.json().await != client.get(&wrong).await.json().await;
+            let differs = answer(right, TRUE_HOST).await != answer(&wrong, TRUE_HOST + 1).await;
             assert_eq!(differs, sees_acme, "{right} as {tenant}");
         }
     }

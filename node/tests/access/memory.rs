@@ -60,12 +60,12 @@ async fn start_cluster() -> launch::Nodes {
 
 /// Registers `key:flood` at the first node, and returns its API key.
 fn register(cluster: &LocalCluster) -> String {
-    let command = "auth register flood --role analyst --tenant acme --out flood.key --node node-1 \
+    let command = "auth register flood --role analyst --tenant acme --out flood --node node-1 \
         --key administrators/admin-1.key --key administrators/admin-2.key";
     let arguments: Vec<_> = command.split(' ').collect();
     let output = run(&cluster.folder, &arguments, &[("CYBERMESH_HOME", cluster.folder.to_str().unwrap())]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    std::fs::read_to_string(cluster.folder.join("flood.key")).unwrap().trim().to_owned()
+    std::fs::read_to_string(cluster.folder.join("flood/client.token")).unwrap().trim().to_owned()
 }
 
 /// Sends an event to the first node as `local`, and requires its receipt.

@@ -9,8 +9,7 @@ use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, ValidatorIndex};
-use serde_json::json;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::access::client::Client;
 use crate::access::server::{frozen, serve, settings};

@@ -83,3 +83,29 @@ pub fn copy(from: &Path, to: &Path) {
         }
     }
 }
+
+/// Reads the text of an answer as a person does: the headline as `result`, each field by its name, and the lines of all
+/// tables as `rows`.
+pub fn as_read(output: &[u8]) -> Value {
+    let text = String::from_utf8_lossy(output);
+    let mut parts = text.split("\n\n").map(str::lines);
+    let mut head = parts.next().unwrap();
+    let mut read = serde_json::json!({ "result": head.next() });
+    for (name, value) in head.filter_map(|line| line.trim().split_once("  ")) {
+        read[name.replace(' ', "_")] = value.trim().into();
+    }
+    let cells = |line: &str| {
+        Vec::from_iter(line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).map(str::to_owned))
+    };
+    let mut rows = Vec::new();
+    for mut table in parts {
+        let names = cells(table.next().unwrap_or_default());
+        rows.extend(
+            table.map(|line| {
+                Value::from_iter(names.iter().map(|name| name.replace(' ', "_")).zip(cells(line)))
+            }),
+        );
+    }
+    read["rows"] = rows.into();
+    read
+}

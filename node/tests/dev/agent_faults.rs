@@ -74,7 +74,7 @@ impl Site {
     }
 
     fn until_covered(&self, address: &str, state: &str) {
-        let has_state = |covered: &Value| covered["agents"][0]["state"] == state;
+        let has_state = |covered: &Value| covered["agents"][0]["coverage"]["state"] == state;
         self.dev.until_line(&format!("rule coverage {address} --scope acme/fra-7"), has_state);
     }
 }

@@ -61,7 +61,7 @@ fn administrators_enrol_watch_and_remove_a_fleet() {
     ticket_waits_for_its_quorum(&dev);
     refused_ticket_leaves_no_file(&dev);
     let edge = dev.agent("fra", "--join edge.ticket --name fra-7 --attribute mesh_ip=10.1.0.7");
-    dev.until_line("agent list", |list| list["result"] == "2 agents");
+    dev.until_line("agent list", |list| list["agents"][1].is_object());
     rule_of_a_path_binds_only_its_agents(&dev);
     kill_switch_suspends_automatic_rules_of_its_scope(&dev);
     pause_shows_in_coverage(&dev);
@@ -101,7 +101,7 @@ fn refused_ticket_leaves_no_file(dev: &Dev) {
     ] {
         let answer =
             dev.exits(exit, &format!("agent ticket --count 1 --ttl 1h --out no.ticket {TWO_KEYS} {options}"));
-        assert!(answer["error"].as_str().unwrap().contains(error), "{answer}");
+        assert!(answer.to_string().contains(error), "{answer}");
         assert!(!dev.path("no.ticket").exists());
     }
 }
@@ -110,57 +110,71 @@ fn rule_of_a_path_binds_only_its_agents(dev: &Dev) {
     let created =
         dev.expect("rule deny 198.51.100.7 --scope acme/edge --reason test", "result", "for scope acme/edge");
     assert!(created["warning"].is_null(), "{created}");
-    let covered = dev.exits(0, "rule coverage 198.51.100.7 --wait 120s");
-    assert_eq!(column(&covered, "agents", "agent"), ["acme/edge/fra-7"]);
+    let covered = dev.exits(0, "rule coverage 198.51.100.7 --scope acme/edge --wait 120s");
+    assert_eq!(column(&dev.read("rule coverage 198.51.100.7"), "rows", "agent"), ["acme/edge/fra-7"]);
     assert!(
-        covered["enforcing"] == 1 && covered["height"].as_u64() > created["height"].as_u64(),
+        covered["agents"][0]["coverage"]["state"] == "enforcing"
+            && covered["as_of"]["height"].as_u64() > created["height"].as_u64(),
         "{covered}"
     );
     dev.until_listed("fra", "198.51.100.7", true);
 
-    let id = covered["agents"][0]["acknowledgement"].as_str().unwrap();
+    let id = covered["agents"][0]["last"]["id"].as_str().unwrap();
     assert_eq!(dev.exits(0, &format!("receipt save {id} --out ack.cmr"))["outcome"], "agent.applied");
     assert_eq!(dev.exits(0, "verify receipt ack.cmr")["outcome"], "agent.applied");
     let signed = dev.exits(0, &format!("event why {id}"));
-    assert!(signed["enforced_height"].as_u64() >= created["height"].as_u64(), "{signed}");
+    assert!(
+        signed["details"]["acknowledgement"]["height"].as_u64() >= created["height"].as_u64(),
+        "{signed}"
+    );
     let shown = dev.exits(0, "agent show acme/edge/fra-7");
-    assert_eq!(shown["attributes"], json!([{"attribute": "mesh_ip", "value": "10.1.0.7"}]));
+    assert_eq!(shown["attributes"], json!({"mesh_ip": "10.1.0.7"}));
 
     dev.expect("rule deny 198.51.100.8 --scope acme/edge-2 --reason typo", "warning", "binds no agent");
     dev.exits(3, "rule coverage 198.51.100.8 --wait 1s");
-    let both = ["scope acme/edge", "scope acme/edge-2"];
+    let both = ["acme/edge", "acme/edge-2"];
     for (scope, expected) in
         [("acme", &both[..]), ("acme/edge/fra-7", &both[..1]), ("acme/dev", &[]), ("*", &[])]
     {
         let list = dev.exits(0, &format!("rule list --scope {scope}"));
-        assert!(column(&list, "rules", "for") == expected && list["height"].is_u64(), "{scope}: {list}");
+        assert!(
+            column(&list, "rules", "scope") == expected && list["as_of"]["height"].is_u64(),
+            "{scope}: {list}"
+        );
     }
-    assert_eq!(column(&dev.line("rule list"), "rules", "for"), both);
-    dev.expect("rule explain 198.51.100.7", "result", "is blocked for scope acme/edge");
-    dev.expect("rule explain 198.51.100.7 --scope acme/edge/fra-7", "result", "is blocked");
-    let wider = dev.expect("rule explain 198.51.100.7 --scope acme", "result", "no rule");
-    assert_eq!(column(&wider, "narrower_rules", "for"), both[..1]);
+    assert_eq!(column(&dev.line("rule list"), "rules", "scope"), both);
+    dev.says("rule explain 198.51.100.7", "result", "is blocked only for scope acme/edge");
+    dev.says("rule explain 198.51.100.7 --scope acme/edge/fra-7", "result", "is blocked");
+    let wider = dev.expect("rule explain 198.51.100.7 --scope acme", "summary", "only for scope acme/edge");
+    assert_eq!(wider["blocked"], false);
     dev.expect("rule lift 198.51.100.8 --scope acme/edge-2 --reason typo", "result", "lifted");
 }
 
 fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
     dev.report("edge-1", "acme");
     dev.report("edge-2", "acme");
-    assert_eq!(dev.exits(0, "rule coverage 203.0.113.7 --wait 120s")["enforcing"], 2);
+    dev.says("rule coverage 203.0.113.7 --wait 120s", "result", "by 2 of 2");
     dev.exits(0, "rule suspend --scope acme/edge --ttl 1h");
     dev.until_listed("fra", "203.0.113.7", false);
     dev.until_line("agent status --home fra", |status| {
         status["kill_switch"].to_string().contains("acme/edge")
     });
     dev.until_listed("fra", "198.51.100.7", true);
-    let covered = dev.exits(0, "rule coverage 203.0.113.7 --wait 120s");
-    assert_eq!(column(&covered, "agents", "state"), ["enforcing", "suspended"]);
-    dev.expect("rule explain 203.0.113.7 --scope acme/edge", "result", "a kill switch suspends");
-    let elsewhere = dev.expect("rule explain 203.0.113.7 --scope acme/dev", "result", "is blocked");
-    assert_eq!(elsewhere["suspensions"], json!([]));
+    let covered = dev.says("rule coverage 203.0.113.7 --wait 120s", "result", "by 1 of 1");
+    assert_eq!(column(&covered, "rows", "state"), ["enforcing", "suspended"]);
+    dev.says("rule explain 203.0.113.7 --scope acme/edge", "because", "a kill switch suspends");
+    assert_eq!(
+        dev.expect("rule explain 203.0.113.7 --scope acme", "summary", "but not for acme/edge")["blocked"],
+        false
+    );
+    let elsewhere = dev.says("rule explain 203.0.113.7 --scope acme/dev", "result", "is blocked");
+    assert!(!elsewhere.to_string().contains("kill switch"), "{elsewhere}");
     let list = dev.line("rule list");
-    assert_eq!(column(&list, "rules", "action"), ["deny", "deny", "suspend"]);
-    assert_eq!(column(&list, "rules", "suspended_for"), ["acme/edge", "", ""]);
+    assert_eq!(column(&list, "kill_switches", "scope"), ["acme/edge"]);
+    assert_eq!(
+        [0, 1].map(|at| list["rules"][at]["suspended_for"].clone()),
+        [json!(["acme/edge"]), json!([])]
+    );
 
     dev.exits(0, "rule suspend --scope * --reason everywhere");
     dev.expect("rule resume --scope acme/edge", "still_in_force", "the kill switch for all tenants");
@@ -174,14 +188,18 @@ fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
 
 fn pause_shows_in_coverage(dev: &Dev) {
     dev.exits(0, "agent pause --ttl 15m --home fra");
-    dev.until_line("rule coverage 198.51.100.7", |covered| covered["agents"][0]["state"] == "paused");
+    dev.until_line("rule coverage 198.51.100.7 --scope acme/edge", |covered| {
+        covered["agents"][0]["coverage"]["state"] == "paused"
+    });
     dev.exits(0, "agent resume --home fra");
-    dev.exits(0, "rule coverage 198.51.100.7 --wait 120s");
+    dev.exits(0, "rule coverage 198.51.100.7 --scope acme/edge --wait 120s");
 }
 
 fn stopped_agent_falls_silent(dev: &Dev) {
-    dev.until_line("rule coverage 198.51.100.7", |covered| covered["agents"][0]["state"] == "silent");
-    dev.exits(3, "rule coverage 198.51.100.7 --wait 1s");
+    dev.until_line("rule coverage 198.51.100.7 --scope acme/edge", |covered| {
+        covered["agents"][0]["coverage"]["state"] == "silent"
+    });
+    dev.exits(3, "rule coverage 198.51.100.7 --scope acme/edge --wait 1s");
     let audit = dev.line("audit list --limit 100000");
     let lines = audit["lines"].as_array().unwrap().iter();
     let lines: Vec<_> =
@@ -208,10 +226,10 @@ fn one_administrator_removes_agents_and_tickets(dev: &Dev) {
     assert!(removed["warning"].to_string().contains("agent pause"), "{removed}");
     dev.exits(5, "agent show acme/dev");
     assert!(dev.exits(0, &format!("agent withdraw agent.ticket {ONE_KEY}"))["warning"].is_null());
-    assert_eq!(column(&dev.line("agent list"), "agents", "agent"), ["acme/edge/fra-7"]);
+    assert_eq!(column(&dev.line("agent list"), "agents", "path"), ["acme/edge/fra-7"]);
     let id = dev.line("agent tickets --scope acme/edge")["tickets"][0]["id"].as_str().unwrap().to_owned();
     let withdrawn = dev.exits(0, &format!("agent withdraw {id} --with-agents {ONE_KEY}"));
     assert!(withdrawn["warning"].to_string().contains("until they expire"), "{withdrawn}");
-    dev.expect("agent list", "result", "0 agents");
+    dev.says("agent list", "result", "0 agents");
     assert_eq!(column(&dev.line("agent tickets"), "tickets", "state"), ["withdrawn", "withdrawn"]);
 }

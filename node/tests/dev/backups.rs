@@ -71,7 +71,11 @@ fn script_rotates_only_after_success_and_its_backup_restores_the_same_state_root
     let loaded: Value = serde_json::from_str(&succeeds(&dev, &load)).unwrap();
     let block = dev.ask(&["block", "show", &loaded["height"].to_string()]);
     let stores = Home::open(&dev.folder.path().join("new"), &[]).unwrap().stores().unwrap();
-    assert_eq!(block["state_root"], stores.state.reader().newest().state_root.to_string(), "{block}");
+    assert_eq!(
+        block["decision"]["state_root"],
+        stores.state.reader().newest().state_root.to_string(),
+        "{block}"
+    );
 
     let metric = "cybermesh_backup_timestamp_seconds";
     let seconds = loaded["time_ms"].as_u64().unwrap() / 1000;

@@ -109,8 +109,8 @@ fn id(event: &[u8]) -> String {
 /// Renders the record about an event, as the forwarder and the streams do.
 fn event_record(page: &Value) -> Value {
     let found =
-        page["records"].as_array().unwrap().iter().find(|record| record["topic"] == "control.events.v1");
-    let bytes = STANDARD.decode(found.unwrap()["record"].as_str().unwrap()).unwrap();
+        page["records"].as_array().unwrap().iter().position(|record| record["topic"] == "control.events.v1");
+    let bytes = STANDARD.decode(page["proof"]["records"][found.unwrap()].as_str().unwrap()).unwrap();
     cybermesh_answers::pb::Record::new(
         Height::ZERO,
         0,
@@ -188,12 +188,12 @@ fn every_view_of_a_migrated_event_names_the_operator(dev: &Dev, event: &str) {
     let operator = keys.key_list().kid().to_string();
     let expected = (json!({ "operator": operator, "from_version": 1 }), json!({ "door": "vault-1" }));
     dev.line(&format!("receipt save {event} --out migrated.cmr"));
-    let page = dev.get(&format!("/v1/events/{event}?records=true"));
+    let page = dev.get(&format!("/v1/events/{event}?records=true&proof=true"));
     let (why, verified) = (dev.line(&format!("event why {event}")), dev.line("verify receipt migrated.cmr"));
-    for view in [&why, &verified, &page["event"]] {
+    for view in [&why["event"], &verified, &page["event"]] {
         assert_eq!((view["migration"].clone(), view["labels"].clone()), expected, "{view}");
     }
-    assert_eq!([&why["payload"], &verified["payload"]], [r#"{"door":"vault-1"}"#; 2]);
+    assert_eq!([&why["details"]["payload_text"], &verified["payload"]], [r#"{"door":"vault-1"}"#; 2]);
     let record = event_record(&page);
     assert_eq!(
         (record["event"]["migration"].clone(), record["event"]["labels"].clone()),
@@ -201,7 +201,7 @@ fn every_view_of_a_migrated_event_names_the_operator(dev: &Dev, event: &str) {
         "{record}"
     );
     assert_eq!((&record["event"]["data"], &record["event"]["schema_version"]), (&expected.1, &json!(3)));
-    let rule = dev.line("rule explain 203.0.113.1").to_string();
+    let rule = dev.read("rule explain 203.0.113.1").to_string();
     assert!(rule.contains("after a migration") && rule.contains("migrated by"), "{rule}");
     assert_eq!(dev.line("policy whatif versions.yaml --since 1h")["migrated"], DENIED);
 }
@@ -214,7 +214,7 @@ fn forged_seq_used_does_not_displace_a_refused_record(scene: &mut Scene) {
     }
     let answer = scene.dev.line(&format!("dlq retry --all --topic {TOPIC}"));
     assert_eq!(answer["result"], "records written again: 1", "{answer}");
-    scene.dev.until(&["event", "why", &id(&event)], |why| why["outcome"] == "event.applied");
+    scene.dev.until(&["event", "why", &id(&event)], |why| why["outcome"]["code"] == "event.applied");
 }
 
 /// Some forgeries claim another code, and the others would spend all attempts on invalid signatures.
@@ -241,9 +241,9 @@ fn forged_dead_letters_do_not_hinder_the_redrive_of_a_rejected_event(scene: &mut
     let answer = scene.dev.line(&format!("{retry} --code event.seq_used --code event.dated_ahead"));
     assert_eq!(redrives(&answer, "not redriven"), 2, "{answer}");
     assert!(answer["redrives"][0]["because"].to_string().contains("with policy.denied, not"), "{answer}");
-    scene.dev.expect(&format!("event why {}", id(&event)), "outcome", "policy.denied");
+    scene.dev.says(&format!("event why {}", id(&event)), "outcome", "policy.denied");
     assert_eq!(redrives(&scene.dev.line(&format!("{retry} --topic control.dlq.v1")), "redrive.applied"), 6);
-    scene.dev.expect(&format!("event why {}", id(&event)), "outcome", "redrive.applied");
+    scene.dev.says(&format!("event why {}", id(&event)), "outcome", "redrive.applied");
 }
 
 fn forged_count_of_attempts_does_not_end_the_retries_unseen(scene: &mut Scene) {
@@ -272,7 +272,7 @@ fn refused_bundle_is_retried_whole_and_its_denied_event_alone(scene: &mut Scene)
 
     scene.dev.expect("dlq retry --all --code authz.deny.type", "result", "records written again: 1");
     for (id, outcome) in ids.iter().zip(["event.applied", "policy.denied", "event.applied"]) {
-        scene.dev.until(&["event", "why", id], |why| why["outcome"] == outcome);
+        scene.dev.until(&["event", "why", id], |why| why["outcome"]["code"] == outcome);
     }
     let denied = scene.dev.until(&["dlq", "list", "--code", "policy.denied"], |list| {
         list["dead_letters"][0]["event"] == ids[1]
@@ -302,7 +302,7 @@ fn event_over_its_quota_is_watched_for_a_bounded_time(scene: &mut Scene) {
     let first = scene.sign("Door.Knock.v1", "203.0.113.203", &json!({}));
     scene.refuse(TOPIC, &first, Code::QuotaExceeded);
     assert_eq!(scene.dev.line(&format!("{retry} 100")).get("still_open"), None);
-    scene.dev.expect(&format!("event why {}", id(&first)), "outcome", "event.applied");
+    scene.dev.says(&format!("event why {}", id(&first)), "outcome", "event.applied");
 
     let second = scene.sign("Door.Knock.v1", "203.0.113.204", &json!({}));
     scene.refuse(TOPIC, &second, Code::QuotaExceeded);

@@ -67,7 +67,7 @@ fn redriven_event_decrypts(dev: &Dev, sign: &str) {
     ));
     dev.until(&["dlq", "retry", "--all"], |answer| answer["redrives"][0]["outcome"] == "redrive.applied");
     let answer = dev
-        .until(&["event", "why", "4.bin", "--reader-key", "soc.key"], |answer| answer["redrive"].is_string());
+        .until(&["event", "why", "4.bin", "--reader-key", "soc.key"], |answer| answer["kind"] == "redrive");
     assert_eq!(answer["payload"], "again");
 }
 
@@ -102,7 +102,10 @@ fn payloads_decrypt_across_periods_until_their_keys_are_destroyed() {
     let printed = run(&dev.path(""), &["event", "why", "1.bin", "--reader-key", "soc.key"], &[]).stdout;
     assert!(String::from_utf8(printed).unwrap().contains(&format!("{MARKER}\u{fffd}[2J\u{fffd}  outcome")));
     let without_key = dev.succeeds("event why 1.bin");
-    assert_eq!((&without_key["encrypted_for"], &without_key["payload"]), (&json!("soc"), &Value::Null));
+    assert_eq!(
+        (&without_key["event"]["encryption"]["reader"], &without_key["payload"]),
+        (&json!("soc"), &Value::Null)
+    );
     dev.succeeds("keys create other.key --role reader --open-keys");
     dev.refuses("event why 1.bin --reader-key other.key", 6, "payload.unreadable");
 

@@ -60,16 +60,16 @@ fn alert_in_a_log_reaches_the_agent_and_is_explained() {
 
     let wait = Wait::begin();
     let rule = loop {
-        let text = printed(&mut command(&dev, "--output json rule explain 203.0.113.66"));
-        let answer: Value = serde_json::from_str(&text).unwrap();
+        let answer =
+            crate::common::as_read(&command(&dev, "rule explain 203.0.113.66").output().unwrap().stdout);
         if answer["agents"] == "acme/dev (enforcing)" {
             break answer;
         }
         wait.pause(answer);
     };
     assert_eq!(rule["made_by"], "policy */suricata");
-    assert_eq!(rule["rests_on"][0]["title"], "ET EXPLOIT Log4j attempt");
-    assert_eq!(rule["rests_on"][0]["sensor"], "suricata on fw-1, key sensor");
+    assert_eq!(rule["rows"][0]["title"], "ET EXPLOIT Log4j attempt");
+    assert_eq!(rule["rows"][0]["sensor"], "suricata on fw-1, key sensor");
     assert!(rule["proven"].as_str().unwrap().starts_with("height "), "{rule}");
     assert_eq!(fs::read_to_string(dev.folder.path().join("denied.txt")).unwrap(), "203.0.113.66\n");
 
@@ -119,6 +119,9 @@ fn gateway_refuses_a_link_as_its_lock(dev: &Dev) {
 
 /// Only root can give a file to another user.
 fn root_trusts_only_the_caller_of_sudo(dev: &Dev) {
+    chown(dev.path("node-4/data"), Some(CALLER), None).unwrap();
+    dev.expect("rollback --home node-4", "error", "belongs to another user");
+
     let sudo = |user: u32, line: &str, folder: &std::path::Path| {
         printed(command(dev, line).env("SUDO_UID", user.to_string()).current_dir(folder))
     };

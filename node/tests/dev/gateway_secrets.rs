@@ -70,9 +70,9 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 fn event_of(dev: &Dev, address: &str) -> String {
     let find = |list: &Value| {
         let event =
-            list["events"].as_array()?.iter().find(|event| event["subject"] == format!("ip {address}"))?;
-        assert!(event["outcome"].as_str()?.starts_with("event.applied"), "{event}");
-        Some(event["event"].as_str()?.to_owned())
+            list["events"].as_array()?.iter().find(|event| event["event"]["entity_value"] == address)?;
+        assert!(event["outcome"]["code"].as_str()?.starts_with("event.applied"), "{event}");
+        Some(event["id"].as_str()?.to_owned())
     };
     find(&dev.until(&["event", "list"], |list| find(list).is_some())).unwrap()
 }
@@ -210,7 +210,7 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> Vec<Value> {
         [post(&record(3)), sign("payload_text")].iter().all(|answer| answer.starts_with(b"HTTP/1.0 503"))
     );
     dev.until(&["status"], |_| waiting() == 4);
-    dev.expect("event list", "result", "0 events");
+    dev.says("event list", "result", "0 events");
 
     dev.line("keys create soc.key --role reader --open-keys --periods 4 --days 5 --from 12d");
     dev.expect(&format!("reader set soc soc.key.pub --tenant acme {KEYS}"), "outcome", "governance.applied");

@@ -60,10 +60,13 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
         "result",
         "rule lifted",
     );
-    dev.expect("rule explain person:alice --tenant acme --persons persons", "result", "is blocked");
+    dev.says("rule explain person:alice --tenant acme --persons persons", "result", "is blocked");
     assert_eq!(exit(&dev, "rule explain person:alice --persons persons"), Some(2));
     assert_eq!(exit(&dev, "rule history person:bob --tenant acme --persons persons"), Some(5));
-    assert_eq!(events(&dev, "--subject alice --kind user --persons persons")[0]["subject"], "user alice");
+    assert_eq!(
+        events(&dev, "--subject alice --kind user --persons persons")[0]["event"]["entity_value"],
+        "alice"
+    );
 
     fs::write(dev.path("store.toml"), "[persons]\nstore = 'persons'").unwrap();
     dev.expect(&format!("{ADD} --persons store.toml"), "outcome", "governance.applied");
@@ -78,7 +81,10 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
     fs::write(dev.path("login.json"), login.to_string()).unwrap();
     dev.line("event sign login.json --key producers/sensor.key --out login.bin");
     dev.expect("event send login.bin", "outcome", "event.applied");
-    assert_eq!(events(&dev, "--label user=person:alice --persons persons")[0]["labels"]["user"], "alice");
+    assert_eq!(
+        events(&dev, "--label user=person:alice --persons persons")[0]["event"]["labels"]["user"],
+        "alice"
+    );
     assert!(!events(&dev, "").to_string().to_lowercase().contains("alice"));
 
     let failed = "person erase alice --tenant acme --persons persons --key absent.key";
@@ -89,9 +95,6 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
         (&erased["erasures"][0]["pseudonym"], erased["rules"].as_array().unwrap().len()),
         (&json!(alice), 2)
     );
-    assert_eq!(
-        events(&dev, "--type Person.Erase.v1 --persons persons")[0]["subject"],
-        format!("user {alice}")
-    );
+    assert_eq!(events(&dev, "--type Person.Erase.v1 --persons persons")[0]["event"]["entity_value"], alice);
     assert_eq!(exit(&dev, "person erase alice --persons persons"), Some(5));
 }

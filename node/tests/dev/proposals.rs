@@ -42,7 +42,7 @@ impl Dev {
     /// Waits until the node that answers queries has reached the height of an outcome.
     fn settled(&self, outcome: Value) -> Value {
         assert!(outcome["height"].is_u64(), "{outcome}");
-        self.until(&["rule", "list"], |list| list["height"].as_u64() >= outcome["height"].as_u64());
+        self.until(&["rule", "list"], |list| list["as_of"]["height"].as_u64() >= outcome["height"].as_u64());
         outcome
     }
 
@@ -58,8 +58,8 @@ impl Dev {
 
     /// Returns a column of the proposals about one subject, sorted.
     fn proposed(&self, subject: &str, column: &str) -> Vec<String> {
-        let list = self.line("rule list --proposed");
-        let rows = list["proposals"].as_array().unwrap_or_else(|| panic!("{list}")).iter();
+        let list = self.read("rule list --proposed");
+        let rows = list["rows"].as_array().unwrap_or_else(|| panic!("{list}")).iter();
         let rows = rows.filter(|row| row["proposal"].as_str().unwrap().contains(&format!(" {subject},")));
         let mut cells: Vec<_> = rows.map(|row| row[column].as_str().unwrap().to_owned()).collect();
         cells.sort();
@@ -68,8 +68,8 @@ impl Dev {
 
     /// Returns the kind and the author of each change in `rule history`.
     fn story(&self, arguments: &str) -> Vec<String> {
-        let history = self.line(&format!("rule history {arguments}"));
-        let changes = history["changes"].as_array().unwrap_or_else(|| panic!("{history}")).iter();
+        let history = self.read(&format!("rule history {arguments}"));
+        let changes = history["rows"].as_array().unwrap_or_else(|| panic!("{history}")).iter();
         changes.map(|change| ["change", "by"].map(|name| change[name].as_str().unwrap()).join(" ")).collect()
     }
 
@@ -91,16 +91,14 @@ fn policies_propose_and_deny_and_two_operators_approve() {
     dev.administer("policy remove */ssh");
     dev.administer("policy add ssh.yaml");
     dev.administer("policy add trial.yaml --shadow");
-    dev.administer("auth register globex --role viewer --tenant globex --out globex.token");
-    dev.administer("auth register firewall --role agent --tenant acme --out firewall.token");
+    dev.administer("auth register globex --role viewer --tenant globex");
+    dev.administer("auth register firewall --role agent --tenant acme");
 
     rule_of_a_policy_names_its_cause_and_can_be_lifted(&dev);
     limits_only_propose_and_one_operator_approves(&dev);
     absent_rule_is_explained_by_the_policies(&dev);
     dev.govern(&["gov", "propose", "change-parameters", "approvals=2"]);
-    dev.until(&["state", "show", "parameters"], |shown| {
-        shown["parameters"].as_array().unwrap().contains(&json!({"name": "approvals", "value": "2"}))
-    });
+    dev.until(&["state", "show", "parameters"], |shown| shown["numbers"]["approvals"] == 2);
     rule_for_all_needs_the_key_of_another_owner(&dev);
     lift_of_a_wide_allow_needs_a_second_operator(&dev);
     wide_automatic_proposal_needs_two_operators(&dev);
@@ -110,24 +108,24 @@ fn policies_propose_and_deny_and_two_operators_approve() {
 
 fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
     dev.send_finding(1, "203.0.113.7", "ssh");
-    dev.expect("rule explain 203.0.113.7", "because", "only proposed (shadow)");
+    dev.says("rule explain 203.0.113.7", "because", "only proposed (shadow)");
     let second = dev.send_finding(2, "203.0.113.7", "ssh");
-    let rule = dev.expect("rule explain 203.0.113.7", "made_by", "policy acme/ssh");
+    let rule = dev.says("rule explain 203.0.113.7", "made_by", "policy acme/ssh");
     let reason = rule["reason"].as_str().unwrap();
     assert!(reason.starts_with("policy acme/ssh revision 1, rule guessing: 2 events in "), "{rule}");
-    assert!(reason.ends_with("offence 1") && rule["rests_on"][0]["event"] == second["event_id"], "{rule}");
+    assert!(reason.ends_with("offence 1") && rule["rows"][0]["event"] == second["event_id"], "{rule}");
     assert_eq!(dev.line("rule list")["rules"][0]["reason"], reason);
     let listed = &dev.get("/v1/rules")["rules"][0];
-    let cause = json!({"policy": "acme/ssh", "revision": 1, "rule": "guessing", "count": 2, "offence": 1});
-    assert_eq!((&listed["rule"]["origin"], &listed["cause"]), (&json!("policy"), &cause));
+    let cause = json!({"policy": "acme/ssh", "revision": 1, "clause": "guessing", "count": 2, "offence": 1});
+    assert_eq!((&listed["origin"], &listed["cause"]), (&json!("policy"), &cause));
 
     dev.act("rule lift 203.0.113.7 --reason ours", "rule lifted: deny ip 203.0.113.7");
-    dev.expect("rule explain 203.0.113.7", "last_rule", "lifted by operator at");
+    dev.says("rule explain 203.0.113.7", "last_rule", "lifted by operator at");
     let story =
         ["withdrawn operator", "lifted operator", "made policy acme/ssh", "proposed policy acme/trial"];
     assert_eq!(dev.story("203.0.113.7"), story);
-    assert_eq!(dev.story("203.0.113.7 --token-file firewall.token"), story[1..3]);
-    assert_eq!(dev.get("/v1/rules/history")["changes"][2]["cause"], cause);
+    assert_eq!(dev.story("203.0.113.7 --token-file firewall/client.token"), story[1..3]);
+    assert_eq!(dev.get("/v1/rules/history")["changes"][2]["rule"]["cause"], cause);
     assert_eq!(dev.proposed("203.0.113.7", "id"), [""; 0], "the lift also ends the shadow's proposal");
 }
 
@@ -137,35 +135,43 @@ fn limits_only_propose_and_one_operator_approves(dev: &Dev) {
     }
     assert_eq!(dev.proposed("203.0.113.8", "because"), ["beyond max_blocks", "shadow"]);
     assert_eq!(dev.proposed("198.18.0.0/15", "because"), ["shadow", "too wide"]);
-    assert_eq!(dev.line("rule list")["result"], "0 active rules");
-    dev.expect("rule list --proposed --token-file globex.token", "result", "0 proposed rules");
-    dev.expect("rule list --proposed --scope acme --token-file globex.token", "code", "authz.deny.limits");
-    dev.expect("rule list --proposed --token-file firewall.token", "code", "authz.deny.permission");
-    let hidden = dev.expect("rule explain 203.0.113.8 --token-file firewall.token", "result", "no rule");
-    assert_eq!(hidden["proposals"], json!([]));
+    assert_eq!(dev.read("rule list")["result"], "0 active rules");
+    dev.says("rule list --proposed --token-file globex/client.token", "result", "0 proposed rules");
+    dev.expect(
+        "rule list --proposed --scope acme --token-file globex/client.token",
+        "code",
+        "authz.deny.limits",
+    );
+    dev.expect("rule list --proposed --token-file firewall/client.token", "code", "authz.deny.permission");
+    let hidden =
+        dev.says("rule explain 203.0.113.8 --token-file firewall/client.token", "result", "is not blocked");
+    assert!(
+        !hidden["rows"].to_string().contains("proposal") && hidden["not_readable"].is_string(),
+        "{hidden}"
+    );
 
     dev.expect("rule approve 203.0.113.8", "error", "has 2 proposals");
     dev.expect("rule approve 203.0.113.9", "error", "no such proposal");
     dev.expect("rule approve 203.0.113.8 --action allow", "error", "no such proposal");
     let id = id_of(dev, "203.0.113.8", "shadow");
     dev.act(&format!("rule approve 203.0.113.8 --id {id}"), "approved: deny ip 203.0.113.8, for tenant acme");
-    let rule = dev.expect("rule explain 203.0.113.8", "result", "is blocked");
+    let rule = &dev.expect("rule explain 203.0.113.8", "summary", "is blocked")["rule"];
     assert!(rule["origin"] == "requested" && rule["reason"].to_string().contains("acme/trial"), "{rule}");
     assert_eq!(dev.proposed("203.0.113.8", "because"), ["beyond max_blocks"]);
 }
 
 fn id_of(dev: &Dev, subject: &str, because: &str) -> String {
     let explained = dev.line(&format!("rule explain {subject}"));
-    let found = explained["proposals"].as_array().unwrap().iter().find(|row| row["because"] == because);
+    let found = explained["pending_rules"].as_array().unwrap().iter().find(|row| row["held"] == because);
     found.unwrap_or_else(|| panic!("{explained}"))["id"].as_str().unwrap().to_owned()
 }
 
 fn absent_rule_is_explained_by_the_policies(dev: &Dev) {
-    dev.expect("rule explain 10.1.2.3", "because", "policy */defaults revision");
+    dev.says("rule explain 10.1.2.3", "because", "policy */defaults revision");
     let spared = "policy acme/ssh revision 1 has the subject in never_block";
-    dev.expect("rule explain 192.0.2.3 --scope acme", "because", spared);
-    dev.expect("rule explain 192.0.2.99 --scope acme", "because", "needs a score of 99 %");
-    dev.expect("rule explain 192.0.2.3 --scope globex", "because", "needs a score of 80 %");
+    dev.says("rule explain 192.0.2.3 --scope acme", "because", spared);
+    dev.says("rule explain 192.0.2.99 --scope acme", "because", "needs a score of 99 %");
+    dev.says("rule explain 192.0.2.3 --scope globex", "because", "needs a score of 80 %");
 }
 
 /// Returns the command that the answer of a proposal suggests.
@@ -176,7 +182,7 @@ fn next_command(proposed: &Value) -> String {
 fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
     let deny = "rule deny 198.51.100.7 --scope * --reason worm";
     let first = dev.act(deny, "only proposed, not in force: deny ip 198.51.100.7, for all tenants");
-    dev.expect("rule explain 198.51.100.7", "because", "needs a second operator");
+    dev.says("rule explain 198.51.100.7", "because", "needs a second operator");
     assert_eq!(dev.proposed("198.51.100.7", "proposed_by"), ["operator"]);
     for key in ["operator.key", "spare.key"] {
         dev.expect(&format!("{} --key {key}", next_command(&first)), "outcome", "rule.own_proposal");
@@ -184,8 +190,10 @@ fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
     let second = dev.act(&format!("{deny} --ttl 2d"), "lasting 2 days");
     dev.expect(&format!("{} --key bob.key", next_command(&first)), "error", "no such proposal");
     dev.act(&format!("{} --key bob.key", next_command(&second)), "approved: deny ip 198.51.100.7");
-    let rule = dev.expect("rule explain 198.51.100.7 --scope globex", "result", "is blocked");
-    assert_eq!(rule["until"].as_u64().unwrap() - rule["since"].as_u64().unwrap(), 2 * 86_400_000);
+    let rule = dev.says("rule explain 198.51.100.7 --scope globex", "result", "is blocked");
+    let [since, until] = ["since", "until"]
+        .map(|name| cybermesh_service::time::ms_from_rfc3339(&rule[name].as_str().unwrap()[..24]).unwrap());
+    assert_eq!(until - since, 2 * 86_400_000);
     dev.act("rule lift 198.51.100.7 --scope * --reason over", "rule lifted");
 
     dev.act("rule quarantine eve --kind user --scope * --reason typo", "only proposed");
@@ -197,9 +205,9 @@ fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
     let allow = dev.act("rule allow 100.64.0.0/10 --reason carrier", "only proposed");
     dev.act(&format!("{} --key bob.key", next_command(&allow)), "approved: allow");
     let lift = dev.act("rule lift 100.64.0.0/10 --reason over", "only proposed, not in force: lift allow");
-    dev.expect("rule explain 100.64.0.1", "result", "is allowed");
+    dev.says("rule explain 100.64.0.1", "result", "is allowed");
     dev.act(&format!("{} --key bob.key", next_command(&lift)), "approved: lift allow");
-    dev.expect("rule explain 100.64.0.1", "result", "no rule");
+    dev.says("rule explain 100.64.0.1", "result", "is not blocked");
     let story = [
         "lifted operator",
         "approved bob",
@@ -214,9 +222,9 @@ fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
 fn wide_automatic_proposal_needs_two_operators(dev: &Dev) {
     let id = id_of(dev, "198.18.0.0/15", "too wide");
     let first = dev.act(&format!("rule approve 198.18.0.0/15 --id {id}"), "only proposed");
-    dev.expect("rule explain 198.18.0.1", "result", "no rule");
+    dev.says("rule explain 198.18.0.1", "result", "is not blocked");
     dev.act(&format!("{} --key bob.key", next_command(&first)), "approved: deny cidr 198.18.0.0/15");
-    dev.expect("rule explain 198.18.0.1", "result", "is blocked");
+    dev.says("rule explain 198.18.0.1", "result", "is blocked");
 }
 
 fn narrow_rules_and_the_kill_switch_need_no_approval(dev: &Dev) {
@@ -236,7 +244,7 @@ fn denied_event_shows_its_message_and_is_retried_after_the_policy_ends(dev: &Dev
     assert_eq!(listed["dead_letters"][0]["message"], MESSAGE);
     let name = listed["dead_letters"][0]["name"].as_str().unwrap();
     dev.expect(&format!("dlq show {name}"), "because", MESSAGE);
-    dev.expect("event why 7.bin", "because", MESSAGE);
+    dev.says("event why 7.bin", "because", MESSAGE);
     let page = dev.get(&format!("/v1/events/{}?records=true", denied["event_id"].as_str().unwrap()));
     let mut topics: Vec<_> =
         page["records"].as_array().unwrap().iter().map(|record| record["topic"].to_string()).collect();

@@ -39,7 +39,7 @@ pub(super) fn demo_has_an_answer_to_each_question(dev: &Dev) {
             "{command} lacks one of {parts:?}:\n{answer}"
         );
     }
-    assert_eq!(column(&dev.line("rule list --proposed"), "proposals", "because"), ["shadow"]);
+    assert_eq!(column(&dev.line("rule list --proposed"), "pending_rules", "held"), ["shadow"]);
     each_filter_selects_its_events(dev);
     top_lists_count_by_name(dev);
     producers_show_verdicts_conduct_and_quota(dev);
@@ -69,7 +69,7 @@ fn each_filter_selects_its_events(dev: &Dev) {
         );
     }
     dev.expect("event list --since 1h --until 2h", "error", "range of time is empty");
-    dev.expect("event list --subject deploy", "searched", "kind host; try another, such as --kind user");
+    dev.says("event list --subject deploy", "searched", "kind host; try another, such as --kind user");
     dev.expect("event case inc-1042", "note", "case-sensitive");
     dev.expect(&format!("event show {}", "ab".repeat(32)), "do", "cybermesh event why abab");
 }
@@ -80,36 +80,46 @@ fn top_lists_count_by_name(dev: &Dev) {
         ("types", "type", "Login.Fail.v1", 24),
         ("producers", "producer", "edge-1", 25),
     ] {
-        let top = dev.line(&format!("top {options} --since 1h --limit 1"));
+        let top = dev.read(&format!("top {options} --since 1h --limit 1"));
         assert_eq!(
-            [column(&top, "groups", noun), column(&top, "groups", "events")],
-            [[&json!(name)], [&json!(events)]]
+            [column(&top, "rows", noun), column(&top, "rows", "events")],
+            [[&json!(name)], [&json!(events.to_string())]]
         );
     }
 }
 
 fn producers_show_verdicts_conduct_and_quota(dev: &Dev) {
-    let list = dev.line("producer list");
-    let of = |name: &str| {
-        list["producers"].as_array().unwrap().iter().find(|row| row["producer"] == name).unwrap()
-    };
-    assert_eq!([&of("edge-2")["confirmed"], &of("edge-2")["false_positives"]], [1, 0], "{list}");
-    assert_eq!([&of("sensor")["confirmed"], &of("sensor")["false_positives"]], [0, 1], "{list}");
+    let list = dev.read("producer list");
+    let of =
+        |name: &str| list["rows"].as_array().unwrap().iter().find(|row| row["producer"] == name).unwrap();
+    assert_eq!([&of("edge-2")["confirmed"], &of("edge-2")["false_positives"]], ["1", "0"], "{list}");
+    assert_eq!([&of("sensor")["confirmed"], &of("sensor")["false_positives"]], ["0", "1"], "{list}");
     assert!(of("edge-2")["conduct"] == "100 %" && of("sensor")["conduct"] != "100 %", "{list}");
     assert!(of("edge-1")["quota_used"].as_str().unwrap().contains("% of 100/"), "{list}");
     assert_eq!([&of("edge-1")["state"], &of("mail-1")["state"]], ["active", "silent"], "{list}");
 
-    let later = dev.line("producer list --since 2100-01-01T00:00:00Z --tenant acme --limit 1 --from 1");
-    let row = &later["producers"][0];
-    assert_eq!([&row["producer"], &row["state"], &later["next"]], ["edge-1", "silent", "2"], "{later}");
-    assert_eq!(row["last_event_at"], of("edge-1")["last_event_at"]);
+    let activity = |list: Value| {
+        list["detectors"].as_array().unwrap().iter().find(|row| row["name"] == "edge-1").unwrap()["activity"]
+            .clone()
+    };
+    let [now, later] = ["", "--since 2100-01-01T00:00:00Z --tenant acme"]
+        .map(|options| activity(dev.line(&format!("producer list {options}"))));
+    assert_eq!((&later["events"], &later["last_event_at"]), (&json!(0), &now["last_event_at"]));
+    let first = dev.line("producer list --limit 1");
+    let second =
+        dev.line(&format!("producer list --limit 1 --from {}", first["next_page_token"].as_str().unwrap()));
+    assert!(
+        first["detectors"][0]["id"].as_str() < second["detectors"][0]["id"].as_str(),
+        "pages follow the keys"
+    );
 }
 
 fn pages_add_up_to_the_export(dev: &Dev) {
     let list = "event list --producer edge-1";
     let first = dev.line(&format!("{list} --limit 20"));
-    let second = dev.line(&format!("{list} --limit 20 --from {}", first["next"].as_str().unwrap()));
-    assert!(second["next"].is_null(), "{second}");
+    let second =
+        dev.line(&format!("{list} --limit 20 --from {}", first["next_page_token"].as_str().unwrap()));
+    assert!(second["next_page_token"].is_null(), "{second}");
     let paged =
         [first["events"].as_array().unwrap().clone(), second["events"].as_array().unwrap().clone()].concat();
     let (lines, notes) = dev.text(&format!("{list} --all --oldest-first --no-verify --output jsonl"));
@@ -127,7 +137,7 @@ fn formula_in_a_title_is_defused_except_in_json(dev: &Dev) {
     dev.line("event sign formula.json --key producers/sensor.key --out formula.bin");
     dev.expect("event send formula.bin", "outcome", "event.applied");
     let list = "event list --subject mallory --kind user";
-    assert_eq!(dev.line(list)["events"][0]["title"], event["title"]);
+    assert_eq!(dev.line(list)["events"][0]["event"]["title"], event["title"]);
     let (csv, _) = dev.text(&format!("{list} --output csv"));
     assert!(csv.starts_with("time,producer,subject,") && csv.lines().count() == 2, "{csv}");
     assert!(csv.contains(r#","'=HYPERLINK(""x"")","#), "{csv}");

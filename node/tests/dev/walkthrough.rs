@@ -6,6 +6,7 @@ use cybermesh_support::Wait;
 use serde_json::Value;
 
 use super::{Dev, TIMEOUT};
+use crate::common::{as_read, run};
 
 const SUBJECT: &str = "203.0.113.7";
 
@@ -17,6 +18,19 @@ impl Dev {
     #[track_caller]
     pub(super) fn expect(&self, line: &str, field: &str, part: &str) -> Value {
         let answer = self.line(line);
+        assert!(answer[field].as_str().is_some_and(|text| text.contains(part)), "{line}: {answer}");
+        answer
+    }
+
+    /// Returns the text of an answer, in the form of [`as_read`].
+    pub(super) fn read(&self, line: &str) -> Value {
+        as_read(&run(&self.path(""), &Vec::from_iter(line.split_whitespace()), &[]).stdout)
+    }
+
+    /// Works like [`Self::expect`] for the text.
+    #[track_caller]
+    pub(super) fn says(&self, line: &str, field: &str, part: &str) -> Value {
+        let answer = self.read(line);
         assert!(answer[field].as_str().is_some_and(|text| text.contains(part)), "{line}: {answer}");
         answer
     }
@@ -35,7 +49,7 @@ impl Dev {
         let event = rest.split_once("\nJSON").unwrap().0.replace("acme", tenant);
         std::fs::write(self.path("event.json"), event).unwrap();
         let sign = format!("event sign event.json --key producers/{producer}.key --out event.bin --force");
-        let signed = self.expect(&sign, "result", "signed");
+        let signed = self.line(&sign);
         let sent = self.expect("event send event.bin", "outcome", "event.applied");
         assert_eq!(sent["event_id"], signed["id"]);
         sent["event_id"].as_str().unwrap().to_owned()
@@ -71,7 +85,7 @@ fn operator_creates_rules_and_reviews_findings_after_demo() {
 
 fn suggested_commands_have_an_answer(dev: &Dev) {
     let suggested = dev.printed.lines().filter_map(|line| line.strip_prefix("  cybermesh rule "));
-    let run = |line: &str| dev.line(&format!("rule {}", line.split("  ").next().unwrap()))["result"].clone();
+    let run = |line: &str| dev.read(&format!("rule {}", line.split("  ").next().unwrap()))["result"].clone();
     let expected = [
         "ip 203.0.113.66 is blocked",
         "rule created: deny ip 198.51.100.7, for tenant acme, expires in 60 min",
@@ -82,13 +96,15 @@ fn suggested_commands_have_an_answer(dev: &Dev) {
     let coverage = results.remove(2);
     assert!(coverage.as_str().unwrap().contains("is blocked by 0 of 1 bound agent"), "{coverage}");
     assert_eq!(results, expected);
-    dev.expect("rule explain 198.51.100.7", "result", "no rule");
+    dev.says("rule explain 198.51.100.7", "result", "is not blocked");
 }
 
 fn rules_are_created_and_lifted(dev: &Dev) {
     dev.expect("rule quarantine eve --kind user --tenant * --ttl 2d --reason theft", "result", "created");
-    let rule = dev.expect("rule explain eve --kind user --tenant globex", "result", "in quarantine");
-    assert_eq!(rule["until"].as_u64().unwrap() - rule["since"].as_u64().unwrap(), 2 * 86_400_000);
+    let rule = dev.says("rule explain eve --kind user --tenant globex", "result", "in quarantine");
+    let [since, until] = ["since", "until"]
+        .map(|name| cybermesh_service::time::ms_from_rfc3339(&rule[name].as_str().unwrap()[..24]).unwrap());
+    assert_eq!(until - since, 2 * 86_400_000);
     assert_eq!(rule["reason"], "theft");
     dev.expect("rule lift eve --kind user --tenant * --reason done", "result", "lifted: quarantine");
 
@@ -97,13 +113,13 @@ fn rules_are_created_and_lifted(dev: &Dev) {
     let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "created");
     assert!(allowed["overridden_by"].is_null(), "{allowed}");
     dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "overridden_by", "allow ip");
-    dev.expect("rule explain 203.0.113.66 --tenant globex", "result", "no rule");
+    dev.says("rule explain 203.0.113.66 --tenant globex", "result", "is not blocked");
     dev.expect("rule deny 203.0.113.66 --tenant globex --priority 1 --reason theirs", "result", "created");
-    dev.expect("rule explain 203.0.113.66", "result", "is allowed for tenant acme");
-    dev.expect("rule explain 203.0.113.66 --tenant globex", "result", "is blocked");
+    dev.says("rule explain 203.0.113.66", "result", "is allowed, but not for globex");
+    dev.says("rule explain 203.0.113.66 --tenant globex", "result", "is blocked");
     dev.expect("rule lift 203.0.113.66 --reason done", "do", "--action");
     dev.expect("rule lift 203.0.113.66 --action allow --reason done", "still_in_force", "priority 499");
-    dev.expect("rule explain 203.0.113.66", "result", "is blocked");
+    dev.says("rule explain 203.0.113.66", "result", "is blocked");
 }
 
 fn mistakes_are_explained(dev: &Dev) {
@@ -129,7 +145,7 @@ fn concurrent_commands_all_take_effect(dev: &Dev) {
 fn false_positive_lowers_score(dev: &Dev) {
     let explain = format!("rule explain {SUBJECT}");
     let first = dev.report("edge-1", "acme");
-    dev.expect(&explain, "because", "1 producer, 2 of 3 points");
+    dev.says(&explain, "because", "1 producer, 2 of 3 points");
     // The command reports a reused sequence number immediately, despite a long timeout and one unreachable
     // node.
     let mut endpoints = dev.endpoints.clone();
@@ -139,25 +155,22 @@ fn false_positive_lowers_score(dev: &Dev) {
     let again = dev.refusal("event send again.bin");
     assert!(again.contains("event.seq_"), "{again}");
     dev.report("mail-1", "globex");
-    dev.expect(&explain, "because", "1 producer, 2 of 3 points");
+    dev.says(&explain, "because", "1 producer, 2 of 3 points");
     let second = dev.report("edge-2", "acme");
     // The confirmation gives the third point, so the rule outlasts the first finding.
     dev.expect(&format!("event judge {second} confirm"), "result", "is confirmed");
     dev.expect(&format!("event judge {first} false-positive"), "result", "is a false positive");
-    dev.expect(&format!("event why {first}"), "weighs", "nothing");
-    let rule = dev.expect(&explain, "support_now", "1 producer");
-    let listed = rule["rests_on"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
+    dev.says(&format!("event why {first}"), "weighs", "nothing");
+    let rule = dev.says(&explain, "support_now", "1 producer");
+    let listed = rule["rows"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
     assert_eq!(listed.unwrap()["verdict"], "false positive");
     let state = dev.get(&format!("/v1/state/ip/{SUBJECT}?tenant=acme"));
-    let findings = state["content"]["findings"].as_array().unwrap();
+    let findings = state["score"]["findings"].as_array().unwrap();
     let judged = findings.iter().find(|one| one["event"] == first.as_str());
     assert_eq!(judged.unwrap()["verdict"], "false_positive", "{state}");
 
     let height = rule["proven"].as_str().unwrap().split([' ', ',']).nth(1).unwrap();
     let get = format!("state show ip {SUBJECT} --at-height {height}");
-    dev.expect(&format!("{get} --tenant acme"), "score", rule["score"].as_str().unwrap());
-    let both = dev.line(&get);
-    let mut tenants = [&both["tenant"], &both["other_scores"][0]["other_tenant"]].map(Value::as_str);
-    tenants.sort_unstable();
-    assert_eq!(tenants, [Some("acme"), Some("globex")], "{both}");
+    dev.says(&format!("{get} --tenant acme"), "score", rule["score"].as_str().unwrap());
+    dev.says(&get, "searched_tenants", "acme, globex");
 }

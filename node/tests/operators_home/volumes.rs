@@ -19,7 +19,10 @@ struct Volumes(TempDir);
 impl Volumes {
     fn empty() -> Self {
         let folder = TempDir::new().unwrap();
-        for name in ["node-1", "node-2", "node-3", "node-4", "grafana"].into_iter().chain(BRIDGES) {
+        for name in ["node-1", "node-2", "node-3", "node-4", "grafana", "gateway", "forward"]
+            .into_iter()
+            .chain(BRIDGES)
+        {
             fs::create_dir(folder.path().join(name)).unwrap();
         }
         Self(folder)
@@ -90,17 +93,13 @@ fn each_bridge_gets_the_addresses_and_a_certificate_with_only_its_role() {
     assert!(home.child_settings().unwrap().is_none());
     for (bridge, node) in BRIDGES.into_iter().zip(1..) {
         let folder = volumes.0.path().join(bridge);
-        assert_eq!(
-            fs::read_dir(&folder).unwrap().count(),
-            4,
-            "a certificate, its key, the CA and the addresses"
-        );
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 3, "a certificate, the genesis and the addresses");
         let listed = Endpoints::from_json(&fs::read(folder.join(Endpoints::FILE)).unwrap()).unwrap();
         assert!(COMPOSE.contains(&format!("CONTAINERS://{},", listed.brokers[0])));
         let name = &listed.nodes[node - 1].name;
-        assert!(
-            COMPOSE.contains(&format!("[bridge, --node, {name}]\n    volumes: [\"{bridge}:/srv/bridge:ro"))
-        );
+        assert!(COMPOSE.contains(&format!(
+            "[bridge, --node, {name}, --metrics, \"127.0.0.1:7403\"]\n    volumes: [\"{bridge}:/srv/client:ro"
+        )));
         let principals = &home.genesis.genesis().principals;
         let principal =
             principals.iter().find(|found| found.name.as_str() == format!("cert:{bridge}")).unwrap();

@@ -4,7 +4,7 @@ use cybermesh_answers::pb;
 use cybermesh_proto::consensus::{Item, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::Genesis;
-use cybermesh_proto::keys::{KeyList, Scheme};
+use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::receipt::{DecisionProof, Receipt};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Epoch, Refusal};
@@ -98,10 +98,7 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         ProducerCheck::OtherKeys => "other keys",
         ProducerCheck::Valid => "holds",
     };
-    let scheme = match genesis.scheme {
-        Scheme::Ed25519 => "ed25519",
-        Scheme::Hybrid => "hybrid",
-    };
+    let scheme = genesis.scheme.name();
     Ok(json!({
         "ok": true,
         "code": Value::Null,

@@ -10,9 +10,8 @@ use cybermesh_proto::limits::EVENT_TEXT_MAX;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::text_is_clean;
 use cybermesh_proto::scope::is_short_name;
-use cybermesh_proto::union;
+use cybermesh_proto::{numbered, union};
 
-use crate::numbered::numbered;
 use crate::rows::Groups;
 use crate::subject::{Net, Subject};
 

@@ -37,24 +37,6 @@ pub enum Coverage<'a> {
     Suspended,
 }
 
-impl Coverage<'_> {
-    /// Returns the name of the state in tables and JSON.
-    #[must_use]
-    pub const fn name(&self) -> &'static str {
-        match self {
-            Self::Enforcing(_) => "enforcing",
-            Self::Pending => "pending",
-            Self::Failed(_) => "failed",
-            Self::Uncertain(_) => "uncertain",
-            Self::NoOutput => "no output",
-            Self::Paused(_) => "paused",
-            Self::Silent(_) => "silent",
-            Self::Allowed => "allowed",
-            Self::Suspended => "suspended",
-        }
-    }
-}
-
 /// The rules that decide about the coverage of one subject.
 pub struct SubjectRules<'a> {
     subject: &'a Subject,

@@ -2,10 +2,9 @@
 //!
 //! No hash covers these notes. Every node derives the same ones when it executes a block.
 
-use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::{Blob, Text};
+use cybermesh_proto::{ItemId, numbered};
 
-use crate::numbered::numbered;
 use crate::rows::{Held, Proposal, RuleRow};
 
 numbered! {

@@ -29,7 +29,6 @@ pub mod coverage;
 mod flat;
 pub mod history;
 pub mod in_force;
-mod numbered;
 pub mod parameters;
 pub mod policy;
 pub mod protected;

@@ -6,13 +6,12 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::limits::{NAME_BYTES_MAX, POLICY_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::message::text_is_clean;
 use cybermesh_proto::scope::{is_short_name, is_tenant};
-use cybermesh_proto::union;
 use cybermesh_proto::wire::{Text, Wire, encode_canonical};
+use cybermesh_proto::{numbered, union};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use thiserror::Error;
 
 use crate::condition::{Condition, Facts, Likeness, Node, Operand};
-use crate::numbered::numbered;
 use crate::subject::Subject;
 
 /// The policy rules of a tenant.

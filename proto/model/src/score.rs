@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::scope::binds;
 use cybermesh_proto::wire::{Text, Wire};
-use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
+use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal, numbered};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::counter::Counter;
@@ -47,22 +47,18 @@ pub struct Contributor {
     pub denies_alone: bool,
 }
 
-/// The result of the latest verdict on a finding.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
-)]
-#[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum ReviewStatus {
-    /// No analyst has reviewed the finding.
-    #[default]
-    None = 0,
-    /// The finding is correct.
-    Confirmed = 1,
-    /// The finding is wrong.
-    Refuted = 2,
-    /// The finding is wrong, and its producer should have known.
-    FalsePositive = 3,
+numbered! {
+    /// The result of the latest verdict on a finding.
+    ReviewStatus {
+        /// No analyst has reviewed the finding.
+        None = 0 "none",
+        /// The finding is correct.
+        Confirmed = 1 "confirmed",
+        /// The finding is wrong.
+        Refuted = 2 "refuted",
+        /// The finding is wrong, and its producer should have known.
+        FalsePositive = 3 "false positive",
+    }
 }
 
 /// One finding about the subject.
@@ -413,26 +409,6 @@ impl Wire for ScoreRow {
             Ok(())
         } else {
             Err(Refusal::new(Code::WireMalformed, "contributors are unsorted, missing or too many"))
-        }
-    }
-}
-
-impl From<ReviewStatus> for u8 {
-    fn from(status: ReviewStatus) -> Self {
-        status as Self
-    }
-}
-
-impl TryFrom<u8> for ReviewStatus {
-    type Error = &'static str;
-
-    fn try_from(number: u8) -> Result<Self, Self::Error> {
-        match number {
-            0 => Ok(Self::None),
-            1 => Ok(Self::Confirmed),
-            2 => Ok(Self::Refuted),
-            3 => Ok(Self::FalsePositive),
-            _ => Err("unknown review status of a finding"),
         }
     }
 }

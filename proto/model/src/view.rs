@@ -7,8 +7,6 @@
 use cybermesh_proto::Height;
 use thiserror::Error;
 
-use crate::rows::keys;
-
 /// A failed read of the state, or a value that the state cannot hold.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ViewError {
@@ -71,14 +69,3 @@ pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// The values that [`Writes`] replace, in the same order. `None` marks a row that did not exist.
 pub type Replaced = Vec<Option<Vec<u8>>>;
-
-impl ViewError {
-    /// The text that ends the error for rows that differ from the tree.
-    pub const DIFFERS: &str = "differ from the tree";
-
-    /// Returns the error for a damaged, missing or extra row of a subtree.
-    #[must_use]
-    pub fn differs(subtree: &[u8]) -> Self {
-        Self::Fault(format!("the rows of the subtree {} {}", keys::describe_subtree(subtree), Self::DIFFERS))
-    }
-}

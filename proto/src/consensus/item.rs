@@ -11,7 +11,7 @@ use crate::event::Bundle;
 use crate::limits::ITEM_BYTES_MAX;
 use crate::merkle::leaf_hash_of;
 use crate::wire::{Blob, Wire, content, part, union};
-use crate::{Digest, Refusal};
+use crate::{Digest, Refusal, numbered};
 
 type Bytes = Blob<ITEM_BYTES_MAX>;
 
@@ -87,21 +87,20 @@ union!(Item {
     5 => Redrive(Bytes),
 });
 
-/// The kind of an item.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum ItemKind {
-    /// A bundle, or one of its events.
-    Event = 1,
-    /// A governance transaction.
-    Governance = 2,
-    /// Evidence against a validator.
-    Evidence = 3,
-    /// A log report.
-    Report = 4,
-    /// A redrive.
-    Redrive = 5,
+numbered! {
+    /// The kind of an item.
+    ItemKind {
+        /// A bundle, or one of its events.
+        Event = 1 "event",
+        /// A governance transaction.
+        Governance = 2 "governance",
+        /// Evidence against a validator.
+        Evidence = 3 "evidence",
+        /// A log report.
+        Report = 4 "report",
+        /// A redrive.
+        Redrive = 5 "redrive",
+    }
 }
 
 impl ItemKind {
@@ -116,18 +115,6 @@ impl ItemKind {
             Self::Report => Item::Report(bytes),
             Self::Redrive => Item::Redrive(bytes),
         })
-    }
-
-    /// Returns the kind's name in documents and tables.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Event => "event",
-            Self::Governance => "governance",
-            Self::Evidence => "evidence",
-            Self::Report => "report",
-            Self::Redrive => "redrive",
-        }
     }
 }
 
@@ -200,25 +187,4 @@ impl Wire for Item {
     const NAME: &'static str = "batch item";
     /// The limit covers the item's bytes and 16 bytes of framing.
     const BYTES_MAX: usize = ITEM_BYTES_MAX + 16;
-}
-
-impl From<ItemKind> for u8 {
-    fn from(kind: ItemKind) -> Self {
-        kind as Self
-    }
-}
-
-impl TryFrom<u8> for ItemKind {
-    type Error = &'static str;
-
-    fn try_from(tag: u8) -> Result<Self, Self::Error> {
-        match tag {
-            1 => Ok(Self::Event),
-            2 => Ok(Self::Governance),
-            3 => Ok(Self::Evidence),
-            4 => Ok(Self::Report),
-            5 => Ok(Self::Redrive),
-            _ => Err("unknown kind of batch item"),
-        }
-    }
 }

@@ -5,17 +5,16 @@ use super::{Bundle, Seal, SignedEvent};
 use crate::keys::{Algorithm, KeyList, SignatureCheck, Zip215Item};
 use crate::refusal::ensure;
 use crate::wire::Verified;
-use crate::{Code, Refusal};
+use crate::{Code, Refusal, numbered};
 
-/// The signatures that a registry entry requires.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum Demand {
-    /// Every key of the key list must sign.
-    AllKeys = 1,
-    /// The Ed25519 signature suffices. Any other signature that is present must still be valid.
-    Ed25519 = 2,
+numbered! {
+    /// The signatures that a registry entry requires.
+    Demand {
+        /// Every key of the key list must sign.
+        AllKeys = 1 "all keys",
+        /// The Ed25519 signature suffices. Any other signature that is present must still be valid.
+        Ed25519 = 2 "ed25519",
+    }
 }
 
 /// The part of a registry entry that verification needs.
@@ -136,22 +135,4 @@ fn verify_seals(seals: &[(&Seal, Signer<'_>)], signatures: &dyn SignatureCheck) 
         }));
     }
     results
-}
-
-impl From<Demand> for u8 {
-    fn from(demand: Demand) -> Self {
-        demand as Self
-    }
-}
-
-impl TryFrom<u8> for Demand {
-    type Error = &'static str;
-
-    fn try_from(number: u8) -> Result<Self, Self::Error> {
-        match number {
-            1 => Ok(Self::AllKeys),
-            2 => Ok(Self::Ed25519),
-            _ => Err("unknown demand"),
-        }
-    }
 }

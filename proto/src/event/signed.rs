@@ -108,12 +108,6 @@ impl SignedEvent {
         Ok(Self { bare: self.bare.migrate(operator, migration)?, ..self })
     }
 
-    /// Returns the event without its proof.
-    #[must_use]
-    pub fn into_bare(self) -> BareEvent {
-        self.bare
-    }
-
     /// Returns the nonce, which only the readers of the event know.
     #[must_use]
     pub const fn nonce(&self) -> &Nonce {

@@ -9,19 +9,18 @@ use crate::limits::{EVENT_TEXT_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
 use crate::refusal::ensure;
 use crate::scope::is_tenant;
 use crate::wire::{List, Text};
-use crate::{Code, Refusal};
+use crate::{Code, Refusal, numbered};
 
-/// The role of a registered key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum Role {
-    /// Signs events.
-    Producer = 1,
-    /// Signs operator transactions.
-    Service = 2,
-    /// Signs enrolments of agents, or acknowledgements of enforcement.
-    Agent = 3,
+numbered! {
+    /// The role of a registered key.
+    Role {
+        /// Signs events.
+        Producer = 1 "producer",
+        /// Signs operator transactions.
+        Service = 2 "service",
+        /// Signs enrolments of agents, or acknowledgements of enforcement.
+        Agent = 3 "agent",
+    }
 }
 
 impl Role {
@@ -92,25 +91,6 @@ impl RegisteredKey {
         })?;
         let has_types = self.role != Role::Producer || !self.types.is_empty();
         ensure(has_types, Code::GenesisRegistry, || "a producer has no permitted event type".into())
-    }
-}
-
-impl From<Role> for u8 {
-    fn from(role: Role) -> Self {
-        role as Self
-    }
-}
-
-impl TryFrom<u8> for Role {
-    type Error = &'static str;
-
-    fn try_from(number: u8) -> Result<Self, Self::Error> {
-        match number {
-            1 => Ok(Self::Producer),
-            2 => Ok(Self::Service),
-            3 => Ok(Self::Agent),
-            _ => Err("unknown role"),
-        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! The signature algorithms, their numbers and their lengths.
 
+use crate::numbered;
+
 /// A level of ML-DSA (FIPS 204), always with the empty context.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum MlDsa {
@@ -11,25 +13,21 @@ pub enum MlDsa {
     L87,
 }
 
-/// A signature algorithm. The number is the wire encoding, and orders the signatures of one object.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum Algorithm {
-    /// Ed25519 (RFC 8032). Events are verified by ZIP-215, and all other messages by the strict rule.
-    Ed25519 = 1,
-    /// ML-DSA-44.
-    MlDsa44 = 2,
-    /// ML-DSA-65.
-    MlDsa65 = 3,
-    /// ML-DSA-87.
-    MlDsa87 = 4,
+numbered! {
+    /// A signature algorithm. The number is the wire encoding, and orders the signatures of one object.
+    Algorithm {
+        /// Ed25519 (RFC 8032). Events are verified by ZIP-215, and all other messages by the strict rule.
+        Ed25519 = 1 "Ed25519",
+        /// ML-DSA-44.
+        MlDsa44 = 2 "ML-DSA-44",
+        /// ML-DSA-65.
+        MlDsa65 = 3 "ML-DSA-65",
+        /// ML-DSA-87.
+        MlDsa87 = 4 "ML-DSA-87",
+    }
 }
 
 impl Algorithm {
-    /// All algorithms, ascending by number.
-    pub const ALL: [Self; 4] = [Self::Ed25519, Self::MlDsa44, Self::MlDsa65, Self::MlDsa87];
-
     /// The algorithm with this number.
     #[must_use]
     pub fn from_number(number: u32) -> Option<Self> {
@@ -67,30 +65,5 @@ impl Algorithm {
             Self::MlDsa65 => 3309,
             Self::MlDsa87 => 4627,
         }
-    }
-
-    /// Returns the display name.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Ed25519 => "Ed25519",
-            Self::MlDsa44 => "ML-DSA-44",
-            Self::MlDsa65 => "ML-DSA-65",
-            Self::MlDsa87 => "ML-DSA-87",
-        }
-    }
-}
-
-impl From<Algorithm> for u8 {
-    fn from(algorithm: Algorithm) -> Self {
-        algorithm as Self
-    }
-}
-
-impl TryFrom<u8> for Algorithm {
-    type Error = &'static str;
-
-    fn try_from(number: u8) -> Result<Self, Self::Error> {
-        Self::from_number(u32::from(number)).ok_or("unknown signature algorithm")
     }
 }

@@ -5,7 +5,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use super::{Algorithm, MlDsa, SignatureCheck};
 use crate::limits::NAME_BYTES_MAX;
 use crate::wire::{Blob, Fixed, Text, Wire};
-use crate::{Code, Refusal};
+use crate::{Code, Refusal, numbered};
 
 const ED25519_BYTES: usize = Algorithm::Ed25519.signature_bytes();
 const HYBRID_BYTES: usize = ED25519_BYTES + Algorithm::MlDsa65.signature_bytes();
@@ -31,15 +31,14 @@ impl Wire for Validator {
     const BYTES_MAX: usize = 4096;
 }
 
-/// The signature scheme of a chain's validators. The scheme comes from the genesis, never from a message.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "u8", into = "u8")]
-#[repr(u8)]
-pub enum Scheme {
-    /// Ed25519 alone; for large sets.
-    Ed25519 = 1,
-    /// Ed25519 AND ML-DSA-65 over the same bytes; the default.
-    Hybrid = 2,
+numbered! {
+    /// The signature scheme of a chain's validators. The scheme comes from the genesis, never from a message.
+    Scheme {
+        /// Ed25519 alone; for large sets.
+        Ed25519 = 1 "ed25519",
+        /// Ed25519 AND ML-DSA-65 over the same bytes; the default.
+        Hybrid = 2 "hybrid",
+    }
 }
 
 impl Scheme {
@@ -49,24 +48,6 @@ impl Scheme {
         match self {
             Self::Ed25519 => ED25519_BYTES,
             Self::Hybrid => HYBRID_BYTES,
-        }
-    }
-}
-
-impl From<Scheme> for u8 {
-    fn from(scheme: Scheme) -> Self {
-        scheme as Self
-    }
-}
-
-impl TryFrom<u8> for Scheme {
-    type Error = &'static str;
-
-    fn try_from(number: u8) -> Result<Self, Self::Error> {
-        match number {
-            1 => Ok(Self::Ed25519),
-            2 => Ok(Self::Hybrid),
-            _ => Err("unknown signature scheme"),
         }
     }
 }

@@ -8,6 +8,7 @@ mod bytes;
 mod canonical;
 mod list;
 mod number;
+mod numbered;
 mod part;
 mod trust;
 mod union;

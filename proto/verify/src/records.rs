@@ -23,13 +23,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::commits::{CommitsRecord, decode_value};
 use cybermesh_proto::consensus::{Decision, EpochChange, Outbox, OutboxHeads};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::protocol::check_not_too_new;
-use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, DecisionHash, Height, Refusal};
 
 use crate::{LightClient, Partition, Topics};
@@ -286,7 +285,7 @@ impl RecordVerifier {
     }
 
     fn epoch_change(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verification {
-        let epoch_change: EpochChange = match decode_canonical(value) {
+        let epoch_change: EpochChange = match decode_value(value) {
             Ok(epoch_change) => epoch_change,
             Err(refusal) => return Some(Err(refusal)),
         };
@@ -302,7 +301,7 @@ impl RecordVerifier {
         signatures: &dyn SignatureCheck,
         stored: StoredRoots<'_>,
     ) -> Verification {
-        let record: CommitsRecord = match decode_canonical(value) {
+        let record: CommitsRecord = match decode_value(value) {
             Ok(record) => record,
             Err(refusal) => return Some(Err(refusal)),
         };

@@ -25,13 +25,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::commits::{CommitsRecord, decode_value};
 use cybermesh_proto::consensus::EpochChange;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::receipt::DecisionProof;
-use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, DecisionHash, Epoch, Height, Refusal};
 
 use crate::{
@@ -182,9 +181,9 @@ impl SavedCheck {
             return None;
         };
         let is_new_decision = match pass {
-            Pass::Epochs => decode_canonical(&saved.value)
+            Pass::Epochs => decode_value(&saved.value)
                 .is_ok_and(|one: EpochChange| !self.epoch_ends.contains(&one.decision.hash())),
-            Pass::Commits => match decode_canonical::<CommitsRecord>(&saved.value) {
+            Pass::Commits => match decode_value::<CommitsRecord>(&saved.value) {
                 Ok(one) if self.precedes_first_commit(partition.head(&one.heads)) => {
                     return self.skip_unchecked(saved.topic, saved.partition);
                 }
@@ -197,7 +196,7 @@ impl SavedCheck {
             return self.skip_unchecked(saved.topic, saved.partition);
         }
         if pass == Pass::Epochs && read.status == RecordStatus::Next {
-            self.epoch_ends.extend(decode_canonical(&read.value).map(|one: EpochChange| one.decision.hash()));
+            self.epoch_ends.extend(decode_value(&read.value).map(|one: EpochChange| one.decision.hash()));
         }
         self.note(read, is_new_decision)
     }
@@ -221,7 +220,7 @@ impl SavedCheck {
 
     /// Checks that a proven commits record names the previous commits record.
     fn check_link(&mut self, read: &CheckedRecord) {
-        let Ok(CommitsRecord { decision, decision_proof, .. }) = decode_canonical(&read.value) else {
+        let Ok(CommitsRecord { decision, decision_proof, .. }) = decode_value(&read.value) else {
             return;
         };
         let signers = match decision_proof {

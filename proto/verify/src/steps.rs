@@ -1,38 +1,39 @@
 //! The steps in which a receipt is verified, numbered as in `docs/reference/wire.md`.
 
-use cybermesh_proto::Code;
+use cybermesh_proto::{Code, numbered};
 
-/// One step of the verification of a receipt.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Step {
-    /// The epoch memory belongs to the trusted chain.
-    MemoryChain = 1,
-    /// The receipt has the canonical encoding and a valid shape.
-    Encoding,
-    /// The genesis has the trusted hash.
-    Genesis,
-    /// The outcome is a known code.
-    Outcome,
-    /// The leaf is in the decision's block.
-    Leaf,
-    /// The decision names the chain, and is the top or in the top's history.
-    History,
-    /// The epoch changes agree with the memory.
-    RememberedEnds,
-    /// The epoch changes lead from the genesis to the newest committee.
-    EpochChanges,
-    /// Both decisions are within their epochs.
-    Heights,
-    /// The certificate certifies the top.
-    Certificate,
-    /// Both decisions agree with the epoch ends that they prove.
-    ProvenEnds,
-    /// The item can be decoded.
-    Item,
-    /// The producer's signatures are valid, if the caller gave the producer's keys.
-    Producer,
-    /// The known ends become the new memory.
-    NewMemory,
+numbered! {
+    /// One step of the verification of a receipt.
+    Step {
+        /// The epoch memory belongs to the trusted chain.
+        MemoryChain = 1 "chain of the epoch memory",
+        /// The receipt has the canonical encoding and a valid shape.
+        Encoding = 2 "encoding",
+        /// The genesis has the trusted hash.
+        Genesis = 3 "genesis",
+        /// The outcome is a known code.
+        Outcome = 4 "outcome",
+        /// The leaf is in the decision's block.
+        Leaf = 5 "leaf in the block",
+        /// The decision names the chain, and is the top or in the top's history.
+        History = 6 "decision in the history",
+        /// The epoch changes agree with the memory.
+        RememberedEnds = 7 "remembered epoch ends",
+        /// The epoch changes lead from the genesis to the newest committee.
+        EpochChanges = 8 "epoch changes",
+        /// Both decisions are within their epochs.
+        Heights = 9 "heights within their epochs",
+        /// The certificate certifies the top.
+        Certificate = 10 "certificate",
+        /// Both decisions agree with the epoch ends that they prove.
+        ProvenEnds = 11 "proven epoch ends",
+        /// The item can be decoded.
+        Item = 12 "item",
+        /// The producer's signatures are valid, if the caller gave the producer's keys.
+        Producer = 13 "producer's signatures",
+        /// The known ends become the new memory.
+        NewMemory = 14 "new epoch memory",
+    }
 }
 
 /// The result of one step.
@@ -54,49 +55,10 @@ pub struct Steps {
 }
 
 impl Step {
-    /// All steps, in order.
-    pub const ALL: [Self; 14] = [
-        Self::MemoryChain,
-        Self::Encoding,
-        Self::Genesis,
-        Self::Outcome,
-        Self::Leaf,
-        Self::History,
-        Self::RememberedEnds,
-        Self::EpochChanges,
-        Self::Heights,
-        Self::Certificate,
-        Self::ProvenEnds,
-        Self::Item,
-        Self::Producer,
-        Self::NewMemory,
-    ];
-
     /// Returns the number of the step, from 1.
     #[must_use]
     pub const fn number(self) -> u8 {
         self as u8
-    }
-
-    /// Returns the name of the step for people.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::MemoryChain => "chain of the epoch memory",
-            Self::Encoding => "encoding",
-            Self::Genesis => "genesis",
-            Self::Outcome => "outcome",
-            Self::Leaf => "leaf in the block",
-            Self::History => "decision in the history",
-            Self::RememberedEnds => "remembered epoch ends",
-            Self::EpochChanges => "epoch changes",
-            Self::Heights => "heights within their epochs",
-            Self::Certificate => "certificate",
-            Self::ProvenEnds => "proven epoch ends",
-            Self::Item => "item",
-            Self::Producer => "producer's signatures",
-            Self::NewMemory => "new epoch memory",
-        }
     }
 }
 

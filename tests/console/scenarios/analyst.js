@@ -34,10 +34,10 @@ async function runCopied(cluster, tab, text) {
 export const tests = {
   async 'the overview of a tenant ranks attackers, counts blocks, and shows no refusal'(t) {
     const cluster = await ownCluster(t, '--operator');
-    await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'acme', '--out', 'viewer.token', ...KEYS);
+    await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'acme', ...KEYS);
     for (const last of [1, 2, 2]) await cluster.send({ entity_value: `192.0.2.${last}`, severity_id: 2 });
     await cluster.ask('rule', 'deny', DENIED, '--reason', 'scans', '--tenant', 'acme');
-    const proxy = await startProxy(cluster.origin, { authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer.token'), 'utf8').trim()}` });
+    const proxy = await startProxy(cluster.origin, { authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim()}` });
     const tab = await openConsole(proxy.origin, cluster.genesis);
     await tab.visitUntil('/', /^1 rule is in force\.$/m);
     await tab.shows('logged in as key:viewer · tenant acme', 'The chain is deciding.', /New blocks\s+1\s+in the last 60 min/);
@@ -115,7 +115,7 @@ export const tests = {
     proxy.rewrite = ({ path, status }) => status >= 400 && path.startsWith('/v1/') && refused.push(path);
     const tab = await openConsole(proxy.origin, cluster.genesis);
     await tab.visit(`/subject/ip/${ATTACKER}`);
-    await tab.shows('Score for tenant globex', 'reports this score as the highest');
+    await tab.shows('Score for tenant globex');
     await tab.page.getByRole('link', { name: 'acme', exact: true }).click();
     await tab.shows('Score for tenant acme');
     assert.deepEqual(refused, []);

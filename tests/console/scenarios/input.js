@@ -24,8 +24,8 @@ async function enter(field, text) {
 const readerToken = lazy(async () => {
   const { cluster } = await shared();
   const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
-  await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', '*', '--out', 'viewer.token', ...keys);
-  return readFileSync(join(cluster.folder, 'viewer.token'), 'utf8').trim();
+  await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', '*', ...keys);
+  return readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim();
 });
 
 /** Returns the problem document that a node sends for `code`, with the texts of docs/reference/codes.md. */

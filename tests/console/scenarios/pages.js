@@ -31,7 +31,7 @@ const CONTENT = {
   event: [TYPE, ATTACKER, '412 failed logins', 'edge-1', /signed/i, /ordered/i, /applied/i, /certified/i, /^(Written to|Waiting for) Kafka$/m,
     'put the event into a batch', 'the file that cybermesh verify page writes', /This finding weighs [\d.]+ % in the score of/, 'rests on this event'],
   subject: [`ip ${ATTACKER} is blocked for`, 'The rule dates from', 'edge-1', 'edge-2', 'acme', /^Why$/m, /^History$/m,
-    'The node chose this scope.', COMPLETE],
+    COMPLETE],
   case: [CASE, TYPE, ATTACKER, 'edge-2'],
   block: [TYPE, ATTACKER, 'edge-1'],
   rules: [ATTACKER, DENIED, REASON, COMPLETE],
@@ -94,14 +94,14 @@ export const tests = {
   async 'the conclusion names every tenant that blocks a subject, and a tenant proves only its own rules'(t) {
     const cluster = await ownCluster(t, '--operator');
     const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
-    await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'globex', '--out', 'viewer.token', ...keys);
+    await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'globex', ...keys);
     for (const tenant of ['acme', 'globex']) await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--tenant', tenant);
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));
     await tab.visit(`/subject/ip/${DENIED}`);
     await tab.concludes(`ip ${DENIED} is blocked for tenants acme and globex.`);
 
-    const proxy = await startProxy(cluster.origin, { authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer.token'), 'utf8').trim()}` });
+    const proxy = await startProxy(cluster.origin, { authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim()}` });
     const viewer = await openConsole(proxy.origin, cluster.genesis);
     await viewer.visit('/rules');
     await viewer.shows('1 rule is in force.', 'proven complete for tenant globex. It leaves out the rules of other tenants.');

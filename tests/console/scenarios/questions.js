@@ -50,7 +50,7 @@ async function open(route) {
 const rows = (tab) => tab.page.locator('#page tbody tr');
 const cell = (tab, row, column) => rows(tab).filter({ hasText: row }).locator(`td[data-label="${column}"]`).innerText();
 /** Makes the node answer each search with pages of two events. */
-const inPagesOfTwo = (path) => (path.startsWith('/v1/events?') ? `${path.replace(/&limit=\d+/, '')}&limit=2` : path);
+const inPagesOfTwo = (path) => (path.startsWith('/v1/events?') ? `${path.replace(/&page_size=\d+/, '')}&page_size=2` : path);
 
 function flip(parent, field) {
   const bytes = Buffer.from(parent[field], 'base64');
@@ -129,7 +129,7 @@ export const tests = {
     assert.ok(csv.includes(`"'=cmd|""x"",${MARKUP}"`), csv);
     assert.equal(csv, printedCsv);
     const [lines, printedLines] = (await both('Export JSON lines', 'jsonl')).map((text) => text.trim().split('\n').map((line) => JSON.parse(line)));
-    assert.equal(lines[0].title, FORMULA);
+    assert.equal(lines[0].event.title, FORMULA);
     assert.deepEqual(lines, printedLines);
   },
 
@@ -178,9 +178,9 @@ export const tests = {
     const { proxy, tab } = await open('/health');
     const free = ['name', 'tenant', 'policy', 'reason', 'held', 'value', 'title', 'producer_name', 'principal', 'object', 'method', 'result', 'unit', 'id'];
     proxy.rewrite = (answer) => {
-      if (!/^\/v1\/(events\?|producers|policies|audit)/.test(answer.path)) return;
+      if (!/^\/v1\/(events\?|detectors|policies|rules\/pending|audit)/.test(answer.path)) return;
       answer.json = JSON.parse(JSON.stringify(answer.json), (name, value) =>
-        (free.includes(name) && typeof value === 'string' && (name !== 'id' || answer.path.includes('policies')) ? `${MARKUP}';evil` : value));
+        (free.includes(name) && typeof value === 'string' && (name !== 'id' || answer.path.includes('pending')) ? `${MARKUP}';evil` : value));
     };
     proxy.redirect = (path) => path.replace(/tenant=[^&]*evil&/, '');
     for (const route of [SEARCH, '/detectors', '/policies', '/audit', '/audit?show=node']) {

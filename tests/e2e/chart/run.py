@@ -150,12 +150,12 @@ sh("""for name in mesh-0 mesh-1 mesh-2 mesh-3; do
     cybermesh keys create admin.key --role administrator; cybermesh keys create gateway.key
     cybermesh card combine mesh-?.card --dir chain --administrator admin.key.pub --threshold 1 --tenant acme --producer gateway=gateway.key.pub \
         --bridge mesh-0-bridge --bridge mesh-1-bridge --bridge mesh-2-bridge --bridge mesh-3-bridge
-    cp -r chain/public objects/mesh-chain; cp -r chain/mesh-?-bridge objects/""")
+    cp -r chain/public objects/mesh-chain; for n in 0 1 2 3; do cp -r chain/mesh-$n-bridge/client objects/mesh-$n-bridge; done""")
 genesis = json.loads(Path("chain/endpoints.json").read_text())["genesis"]
 os.environ["CYBERMESH_HOME"] = "chain"
 start(render("validators.firstStart=true"), *VALIDATORS)
 
-sh(f"""register() {{ cybermesh auth register "$@" --ca chain/administrators/ca.key --out objects/mesh-$1 --key admin.key; }}
+sh(f"""register() {{ cybermesh auth register "$@" --ca chain/administrators/ca.key --out clients/$1 --key admin.key; cp -r clients/$1/client objects/mesh-$1; }}
     register gateway --role producer --tenant acme; register forward --role auditor --tenant '*' --clearance any
     cp gateway.key passphrase objects/mesh-gateway/; mkdir objects/mesh-agent
     cybermesh agent ticket --scope acme/cluster --count 1 --ttl 1h --out objects/mesh-agent/agent.ticket --key admin.key

@@ -210,9 +210,9 @@ def redis_full(setup: Setup) -> str:
 
 def rights(setup: Setup) -> str:
     """A client for one tenant gets no heights. An unlimited grant for `*` lets the same process deliver."""
-    cluster, token = setup.cluster, setup.root / "forward.token"
+    cluster, token = setup.cluster, setup.root / "forwarder/client.token"
     grant = ["--role", "auditor", "--clearance", "any", *cluster.administrators]
-    cluster.cli("auth", "register", "forward", "--tenant", "acme", "--out", token, *grant)
+    cluster.cli("auth", "register", "forward", "--tenant", "acme", "--out", token.parent, *grant)
     height = cluster.load(1)
     with Forwarder(setup, "rights", [setup.http.sink("rights")], "--token-file", token) as forwarder:
         forwarder.until("the refusal", lambda: "authz.deny" in forwarder.log.read_text())

@@ -15,7 +15,7 @@ import clusters
 from cybermesh.bundle import sign_bundle
 from cybermesh.consensus import Decision, EpochChange
 from cybermesh.epochs import KnownEpochs
-from cybermesh.event import event_id as id_of
+from cybermesh.events import event_id as id_of
 from cybermesh.event_json import event_from_fields
 from cybermesh.genesis import open_genesis
 from cybermesh.key_file import open_key_file

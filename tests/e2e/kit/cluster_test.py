@@ -20,7 +20,8 @@ from unittest.mock import patch
 
 import clusters
 from cybermesh import cbor, winner
-from cybermesh.kafka import follow, highest_of_cluster
+from cybermesh.home import FIRST_STREAM, Home
+from cybermesh.kafka import follow
 from cybermesh.messages import AGENT_RECORD
 from cybermesh.protobuf import decode
 from cybermesh.records import COMMITS, GAP, NEXT, RecordVerifier
@@ -43,11 +44,15 @@ class Cluster(clusters.Cluster):
         super().__init__(program, home)
         broker = self.endpoints["brokers"][0]
         self.settings = {"bootstrap.servers": broker, "log_level": 0}
-        path = os.pathsep.join([os.path.dirname(program), os.path.dirname(sys.executable), os.environ["PATH"]])
-        self.env |= {"BROKER": broker, "GENESIS": self.endpoints["genesis"], "NODES": " ".join(self.urls), "PATH": path}
+        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+        self.env |= {"PATH": path}
 
-    def detector(self, line: str) -> None:
-        run(["sh", "-c", line], cwd=KIT, env=self.env)
+    def report(self, address: str):
+        producer = Home(str(self.home)).producer()
+        finding = {"type": "Anomaly.Detected.v1", "severity_id": 4, "confidence_bp": 9000, "labels": {"service": "ssh"}}
+        producer.send({**finding, "entity_kind": "ip", "entity_value": address, "title": "Port scan"})
+        assert_equal(producer.flush(), 0)
+        return producer
 
     def agent(self, denied: Path) -> Process:
         line = shown("agent.py").replace("denied.txt", str(denied))
@@ -61,16 +66,13 @@ class Cluster(clusters.Cluster):
         return [read.status for read in next(follow(self.settings, *self.trust, [POLICY]))]
 
 
-def the_detector_runs_as_shown_with_a_key_of_dev(cluster: Cluster) -> None:
-    cluster.detector(shown("detector.py"))
-    until("the detector's finding", lambda: cluster.get("/v1/state/ip/198.51.100.7?tenant=acme").get("score"))
-    # An empty line consumes no sequence number and does not affect the other lines.
-    seqs = cluster.home / "producers" / "edge-1.key.seqs"
-    before = seqs.read_bytes()
-    cluster.detector(shown("detector.py").replace("198.51.100.7", ""))
-    assert_equal(seqs.read_bytes(), before)
-    cluster.detector(shown("detector.py").replace("echo 198.51.100.7", "(echo 198.51.100.8; echo)"))
-    until("the finding before the empty line", lambda: cluster.get("/v1/state/ip/198.51.100.8?tenant=acme").get("score"))
+def a_node_proves_the_highest_number_of_a_stream(cluster: Cluster) -> None:
+    home = Home(str(cluster.home))
+    home.nodes.insert(0, "http://127.0.0.1:1")
+    for count in (1, 2):
+        producer = cluster.report("198.51.100.7")
+        streams = range(FIRST_STREAM, FIRST_STREAM + producer.partitions)
+        until("the number", lambda: sum(home.highest(producer.kid, stream) for stream in streams) == count)
 
 
 def late_agent_loads_the_rules_and_follows_updates(cluster: Cluster) -> None:
@@ -220,8 +222,9 @@ def an_old_height_is_refused(cluster: Cluster) -> None:
     assert_equal("203.0.113.4" in loaded_through(cluster, [replay], cluster.urls), True)
     assert_equal(loaded_through(cluster, [replay, busy]), None)
     assert_equal(loaded_through(cluster, [replay, at("subtrees", busy)]), None)
-    old_heads = at("v1/rules", lambda answer: answer.update(heads=first["heads"]))
-    old_certificate = at("v1/rules", lambda answer: answer["proof"].update(certificate=first["proof"]["certificate"]))
+    certificate = first["proof"]["decision"]["certificate"]
+    old_heads = at("state/heads", lambda answer: answer["proof"].update(rows=first["proof"]["rows"]))
+    old_certificate = at("state/heads", lambda answer: answer["proof"]["decision"].update(certificate=certificate))
     assert_equal([loaded_through(cluster, [forgery]) for forgery in (old_heads, old_certificate)], [None, None])
 
     records = RecordVerifier(*cluster.trust, [POLICY])
@@ -268,7 +271,7 @@ def a_label_of_the_detector_fires_a_policy_whose_rule_is_loaded(cluster: Cluster
     file.write_text(json.dumps({"policy": {"name": "scans", "version": "1.0.0", "tenant": "acme", "rules": [rule]}}))
     keys = [f"--key={cluster.home}/administrators/admin-{number}.key" for number in (1, 2)]
     cluster.cli("policy", "add", file, *keys, cwd=cluster.home)
-    cluster.detector(shown("detector.py").replace("198.51.100.7", address))
+    cluster.report(address)
 
     def origins() -> list:
         rules = load_rules(RecordVerifier(*cluster.trust, [POLICY]), cluster.urls) or {}
@@ -277,20 +280,11 @@ def a_label_of_the_detector_fires_a_policy_whose_rule_is_loaded(cluster: Cluster
     until("the policy's rule", lambda: origins() == [winner.POLICY])
 
 
-def a_missing_program_is_reported_with_the_remedy(_cluster: Cluster) -> None:
-    with patch.dict(os.environ, PATH="/nonexistent"):
-        try:
-            answer = str(highest_of_cluster(bytes(32), 0))
-        except OSError as error:
-            answer = str(error)
-    assert_in("install the program or pass `highest=`", answer, "the error")
-
-
 def main() -> int:
     """Runs all checks in order on one cluster and returns the exit code."""
     checks = (
         an_enrolment_has_a_proven_record,
-        the_detector_runs_as_shown_with_a_key_of_dev,
+        a_node_proves_the_highest_number_of_a_stream,
         late_agent_loads_the_rules_and_follows_updates,
         a_list_with_one_rule_dropped_added_or_altered_is_refused,
         a_tenant_gets_only_the_rules_that_bind_it,
@@ -299,7 +293,6 @@ def main() -> int:
         an_endless_answer_does_not_stop_the_load,
         the_agent_enforces_prefixes_and_their_exceptions,
         a_label_of_the_detector_fires_a_policy_whose_rule_is_loaded,
-        a_missing_program_is_reported_with_the_remedy,
     )
     with clusters.dev(f"{sys.argv[1]}/cybermesh", kind=Cluster) as cluster:
         return run_checks(checks, cluster)

@@ -24,7 +24,7 @@ import clusters
 from cybermesh import NEXT, Reader, ReaderKeys, Refusal, Seqs, SignedProducer, follow, open_key_file
 from cybermesh.bundle import Bundle, sign_bundle
 from cybermesh.consensus import Decision
-from cybermesh.event import decode_event, event_id
+from cybermesh.events import decode_event, event_id
 from cybermesh.event_json import event_from_fields
 from cybermesh.hashes import sha256
 from cybermesh.messages import EVENT
@@ -50,8 +50,8 @@ class Cluster(clusters.Cluster):
         self.cli("keys", "create", home / "soc.key", "--role", "reader", "--periods", 2, "--days", 2, *self.passphrase)
         self.cli("keys", "create", home / "other.key", "--role", "reader", "--periods", 1, *self.passphrase)
         self.govern("reader", "set", "soc", home / "soc.key.pub")
-        self.govern("auth", "register", "kit", "--role", "producer", "--out", home / "kit.token")
-        self.token = (home / "kit.token").read_text().strip()
+        self.govern("auth", "register", "kit", "--role", "producer", "--out", home / "kit")
+        self.token = (home / "kit/client.token").read_text().strip()
         self.languages = ["rust", "python"]
         # A Go that is too old for the kit lists no module.
         if shutil.which("go") and run(["go", "list", "-m"], (0, 1), cwd=ROOT / "deploy/kits/go"):
@@ -230,7 +230,8 @@ def the_time_of_the_event_selects_the_key(cluster: Cluster) -> None:
         (second_ms + DAY_MS + 1000, [second] * 5),
     ):
         clock = SimpleNamespace(time=lambda: clock_ms / 1000, monotonic=time.monotonic)
-        with patch("cybermesh.readers.time", clock), patch("cybermesh.readers.AGE_S_MAX", 10**9):
+        ages = [patch(f"cybermesh.{module}.AGE_S_MAX", 10**9) for module in ("readers", "nodes")]
+        with patch("cybermesh.readers.time", clock), ages[0], ages[1]:
             assert_equal([recipient(reader, created_at_ms=ms) for ms in times], expected, f"at {clock_ms}")
     assert_equal(recipient(reader, tenant="globex"), "reader.no_key", "an event of another tenant")
     assert_equal(recipient(reader, custody=[{"note": "covers the clear payload"}]), "event.field")

@@ -30,7 +30,7 @@ from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord
 from cybermesh.refusal import Refusal
 from cybermesh.rules import follow_rules
 from cybermesh.saved import read_saved
-from cybermesh.schema import decode_canonical
+from cybermesh.announced import decode_value, encode_value
 from cybermesh.seqs import Seqs
 from cybermesh.winner import ALLOW, DENY, QUARANTINE, REQUESTED
 from support import KIT, ROOT, TIMEOUT_S, Process, assert_equal, run, run_checks
@@ -312,9 +312,9 @@ def only_proven_records_are_applied(settings: dict, folder: Path) -> None:
     _publish(settings, [(EVENTS, value) for value in forgeries])
     # Forged commits records of an unknown epoch overflow the buffer, as do the valid records behind them.
     commits = next(value for partition_id, value in kept if partition_id == COMMITS)
-    forgery = decode_canonical(CommitsRecord, commits)
+    forgery = decode_value(CommitsRecord, commits)
     forgery.decision.epoch = 99
-    _publish(settings, [*[(COMMITS, forgery.encoded())] * 2500, *[(COMMITS, commits)] * 2000])
+    _publish(settings, [*[(COMMITS, encode_value(forgery))] * 2500, *[(COMMITS, commits)] * 2000])
     # The proofs arrive last, so the event records must wait.
     _publish(settings, [(partition_id, value) for partition_id, value in kept if partition_id != EVENTS])
     genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
@@ -464,14 +464,9 @@ def the_agent_denies(settings: dict, folder: Path) -> None:
     """The unmodified example reads four rule records, of which the third lifts the second."""
     case = _vector()
     (folder / "genesis.cbor").write_bytes(bytes.fromhex(case["genesis"]))
-    arguments = [
-        settings["bootstrap.servers"],
-        folder / "genesis.cbor",
-        case["chain"],
-        "acme",
-        folder / "denied",
-    ]
-    command = [sys.executable, KIT / "examples" / "agent.py", *arguments]
+    endpoints = {"genesis": case["chain"], "nodes": [], "brokers": [settings["bootstrap.servers"]]}
+    (folder / "endpoints.json").write_text(json.dumps(endpoints))
+    command = ["env", f"CYBERMESH_HOME={folder}", sys.executable, KIT / "examples" / "agent.py", "acme", folder / "denied"]
     with Process(folder / "agent.log", command) as agent:
         agent.until("the agent's file", (folder / "denied").exists)
     assert_equal((folder / "denied").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.4\n")
@@ -484,9 +479,9 @@ def the_agent_blocks_a_quarantine(_settings: dict, folder: Path) -> None:
         SimpleNamespace(action=action, subject=SimpleNamespace(kind="ip", value=f"203.0.113.{number}"), **common)
         for number, action in enumerate((DENY, QUARANTINE, ALLOW), 1)
     ]
-    arguments = ["agent.py", "no-broker", __file__, "00", "acme", str(folder / "blocked")]
+    arguments = ["agent.py", "acme", str(folder / "blocked")]
     with patch("cybermesh.rules.follow_rules", return_value=[rules]), patch("sys.argv", arguments):
-        with patch("signal.signal"), patch("logging.basicConfig"):
+        with patch("signal.signal"), patch("logging.basicConfig"), patch("cybermesh.Home"):
             runpy.run_path(str(KIT / "examples" / "agent.py"))
     assert_equal((folder / "blocked").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.2\n")
 

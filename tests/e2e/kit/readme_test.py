@@ -7,6 +7,7 @@ scripts/setup.sh has saved, so the test needs no network. The script prints one 
 `N passed, M failed`.
 """
 
+import json
 import os
 import re
 import sys
@@ -44,7 +45,7 @@ class Reader:
 
     def shell(self, heading: str) -> list:
         """Returns the command that runs the shell block of a section."""
-        return ["sh", "-ec", printed("Start a cluster", "sh") + printed(heading, "sh")]
+        return ["sh", "-ec", printed(heading, "sh")]
 
     def run(self, heading: str) -> str:
         return run(self.shell(heading), cwd=self.folder, env=self.env)
@@ -76,8 +77,7 @@ def examples_are_short_and_pass_strict_type_checks(reader: Reader) -> None:
     # `--strict` alone accepts the values of an untyped interface.
     mypy = [sys.executable, "-m", "mypy", "--strict", "--disallow-any-expr", "--python-executable", reader.venv / "bin/python"]
     # The example of encryption continues the others.
-    context = printed("Follow records", "python") + "from cybermesh import KeySet, Seqs, SignedProducer\n"
-    context += "settings: dict[str, str]\nkeys: KeySet\nseqs: Seqs\n"
+    context = printed("Follow records", "python")
     (reader.folder / "encrypt.py").write_text(context + printed("Encrypt payloads", "python"), encoding="utf-8")
     run([*mypy, *EXAMPLES, "encrypt.py"], cwd=reader.folder, env=reader.env)
 
@@ -86,7 +86,7 @@ def each_run_sends_an_event_with_the_next_number(reader: Reader) -> None:
     for seq in (1, 2):
         reader.run("Send an event")
         assert_equal(int(reader.sent()["seq"]), seq, "the sequence number")
-    assert_equal((reader.cluster.home / "producers/edge-1.key.seqs").exists(), True, "the counter is on disk")
+    assert_equal((reader.cluster.home / "producers/detector.key.seqs").exists(), True, "the counter is on disk")
     until("the finding", lambda: reader.cluster.get(f"/v1/state/ip/{ADDRESS}", tenant="acme").get("score"))
 
 
@@ -100,7 +100,9 @@ def follower_prints_old_and_new_records(reader: Reader) -> None:
 
 def receipt_verifies_only_under_its_genesis_hash(reader: Reader) -> None:
     assert_in(f"verified {reader.sent_id()} event.applied", reader.run("Verify a receipt"), "the result")
-    other = reader.env | {"GENESIS": "00" * 32}
+    (reader.folder / "endpoints.json").write_text(json.dumps({"genesis": "00" * 32, "nodes": []}))
+    (reader.folder / "genesis.cbor").touch()
+    other = reader.env | {"CYBERMESH_HOME": str(reader.folder)}
     refusal = run(["sh", "-c", "python verify.py 2>&1"], (1,), cwd=reader.folder, env=other)
     assert_in("Refusal: genesis.other", refusal, "another genesis hash")
 

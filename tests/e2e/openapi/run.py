@@ -24,7 +24,7 @@ def send_finding(cluster) -> str:
     cluster.cli("event", "sign", draft, "--key", cluster.home / "producers/edge-1.key", "--out", signed)
     cluster.cli("event", "send", signed)
     cluster.cli("rule", "deny", ADDRESS, "--reason", "scanning")
-    return cluster.get("/v1/events", kind="ip", value=ADDRESS, type=FINDING["type"])["events"][0]["id"]
+    return cluster.get("/v1/events", kind="ip", subject=ADDRESS, type=FINDING["type"])["events"][0]["id"]
 
 
 def generated_client_reads_typed_fields(cluster, event_id):

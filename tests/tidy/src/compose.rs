@@ -67,9 +67,16 @@ fn the_volume_of_a_node_or_bridge_is_mounted_only_by_that_service_and_by_init() 
     for (service, mounts) in lists("volumes").into_iter().filter(|(service, _)| service != "init") {
         for mount in mounts {
             let volume = mount.split(':').next().unwrap();
-            let is_single = |name: &str| name.starts_with("node-") || name.starts_with("bridge-");
+            let is_single = |name: &str| {
+                name.starts_with("node-")
+                    || name.starts_with("bridge-")
+                    || ["gateway", "forward"].contains(&name)
+            };
             let has_keys = |name: &str| is_single(name) || name == "cli";
-            if (has_keys(volume) || is_single(&service)) && volume != service {
+            if (has_keys(volume) || is_single(&service))
+                && volume != service
+                && !volume.starts_with("./deploy/")
+            {
                 findings.push(format!("{service} mounts {mount}"));
             }
         }

@@ -1,15 +1,17 @@
 //! The workspace lints apply to every crate, and every copy of clippy's configuration matches its source.
 
+use std::fs;
+
+use toml::{Table, Value};
+
 use crate::manifest::members;
 use crate::tree::{assert_no_findings, root};
-use std::fs;
-use toml::{Table, Value};
 
 /// Crates whose result every replica must reproduce. These crates get the whole list of forbidden names.
 const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor", "node/join"];
 /// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
 /// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
-const COMMON: &[&str] = &["", "proto/keys", "proto/api"];
+const COMMON: &[&str] = &["", "proto/keys", "proto/api", "proto/model/answers"];
 /// The only file that may contain unsafe code, and its crate, which therefore has a copy of the workspace's lints.
 const EXPORTS: &str = "node/wasm/src/exports.rs";
 const WASM: &str = "node/wasm";

@@ -7,12 +7,15 @@ The names in `__all__` are the public, typed interface. The modules below them a
 
 - `cbor`, `protobuf` and `schema` implement the encodings, and `wire_types` lists the messages.
 - `hashes`, `ed25519`, `mldsa`, `keys`, `key_file` and `encryption` implement the cryptography.
-- `bundle`, `event`, `certificates`, `genesis`, `access`, `agents`, `receipt` and `records` verify messages.
-- `kafka`, `nodes`, `readers`, `rules`, `streams` and `tokens` connect to a cluster.
+- `bundle`, `events`, `certificates`, `genesis`, `access`, `agents`, `receipt` and `records` verify messages.
+- `home`, `kafka`, `nodes`, `readers`, `rules`, `streams` and `tokens` connect to a cluster.
 """
+
+from pkgutil import extend_path
 
 from .encryption import ReaderKeys
 from .epochs import EpochMemory
+from .home import Home
 from .kafka import SignedProducer, follow
 from .key_file import open_key_file, read_passphrase, read_public_file
 from .keyring import KeySet
@@ -23,12 +26,16 @@ from .refusal import TOO_NEW, Refusal
 from .seqs import Seqs
 from .streams import follow_stream
 
+# Stubs from the project's .proto files, such as `cybermesh.api.v1`, share this package's name.
+__path__ = extend_path(__path__, __name__)
+
 __all__ = [
     "GAP",
     "NEXT",
     "REFUSED",
     "TOO_NEW",
     "EpochMemory",
+    "Home",
     "KeySet",
     "Leaf",
     "Reader",

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from .bundle import Bundle, sign_bundle
 from .epochs import EpochMemory, read_memory
-from .event import SignedEvent
+from .events import SignedEvent
 from .event_json import event_from_json
 from .hashes import from_hex
 from .key_file import open_key_file, read_passphrase, read_public_file

@@ -8,7 +8,7 @@ signatures.
 import os
 
 from . import hashes, trees
-from .event import Seal, SignedEvent, chunks, decode_event, decode_wrapper, event_id, statement
+from .events import Seal, SignedEvent, chunks, decode_event, decode_wrapper, event_id, statement
 from .event_rules import ENFORCED, ENROL
 from .limits import BUNDLE_BYTES_MAX, BUNDLE_EVENTS_MAX, NONCE_BYTES
 from .messages import BUNDLE, EVENT, SIGNED_EVENT

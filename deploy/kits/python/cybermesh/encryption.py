@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric import mlkem, x25519
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from .event import chunks, decode_event
+from .events import chunks, decode_event
 from .event_rules import ENCAPSULATION_BYTES
 from .hashes import PAYLOAD, sha256
 from .key_file import BEGIN, END, FORMAT, open_block, read_private

@@ -4,7 +4,7 @@ An item that does not decode is refused with the codes of its kind.
 """
 
 from . import cbor, hashes
-from .event import SignedEvent
+from .events import SignedEvent
 from .payload import EVENT, EVIDENCE, GOVERNANCE, REDRIVE, Item
 from .peers import Evidence
 from .schema import decode_canonical

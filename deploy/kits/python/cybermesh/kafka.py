@@ -5,8 +5,6 @@ the client configuration, such as `{"bootstrap.servers": "broker:9092"}` plus an
 `kafka` of the package.
 """
 
-import json
-import subprocess
 import threading
 import time
 import zlib
@@ -17,7 +15,7 @@ from contextlib import suppress
 from itertools import groupby, islice
 
 from .bundle import Bundle, sign_bundle
-from .event import decode_event, decode_wrapper, event_id
+from .events import decode_event, decode_wrapper, event_id
 from .event_json import event_from_fields
 from .keyring import KeySet
 from .limits import (
@@ -54,25 +52,12 @@ CRITICAL = (5, 6)
 _Gathered = namedtuple("_Gathered", "event size cursor future encrypt")
 
 
-def highest_of_cluster(kid: bytes, stream: int) -> int:
-    """Returns a stream's highest sequence number in the cluster, as the `cybermesh` program proves it."""
-    asked = ["cybermesh", "--output", "json", "state", "show", "stream", f"{kid.hex()}/{stream}"]
-    try:
-        answer = subprocess.run(asked, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        raise OSError(
-            "cannot read the stream's highest sequence number: `cybermesh` is not on PATH; install the program or pass `highest=`"
-        ) from None
-    if answer.returncode not in (0, 5):  # Exit code 5 means that the stream is unknown.
-        raise OSError(f"cannot read the stream's highest sequence number from any node: {answer.stderr.strip()}")
-    return json.loads(answer.stdout)["numbers"].get("highest_seq", 0)
-
-
 class SignedProducer:
     """Sends events in signed bundles to one topic. Each partition has its own stream, which preserves the order.
 
     An idle producer sends an event at once. While bundles are in flight, the producer gathers events for at most 5 ms,
     or until a critical event arrives. `event_bytes` is the limit of the chain's genesis. Several threads may send.
+    `defaults` has the fields that an event may leave out. `Home.producer` fills in all arguments.
 
     A stream may be missing from `seqs` because the producer is new or the file was lost. The stream then resumes
     above both the cluster's highest number (`highest`) and the highest number in the partition.
@@ -86,14 +71,16 @@ class SignedProducer:
         topic: str,
         keys: KeySet,
         seqs: Seqs,
-        highest: Callable[[bytes, int], int] = highest_of_cluster,
+        highest: Callable[[bytes, int], int],
         event_bytes: int = EVENT_BYTES_MAX,
         encrypt_for: Reader | None = None,
+        defaults: Mapping[str, object] | None = None,
+        first_stream: int = 0,
     ):
         import confluent_kafka
 
-        self.client, self.settings = confluent_kafka, settings
-        self.topic, self.keys, self.seqs, self.highest = topic, keys, seqs, highest
+        self.client, self.settings, self.defaults = confluent_kafka, settings, defaults or {}
+        self.topic, self.keys, self.seqs, self.highest, self.first_stream = topic, keys, seqs, highest, first_stream
         self.kid, self.event_bytes, self.encrypt_for = keys.key_list.kid(), event_bytes, encrypt_for
         self.lock, self.gathered, self.timer, self.due = threading.RLock(), [], None, 0.0
         self.delivered, self.failed = deque(), deque(seqs.unsent(self.kid, topic))
@@ -110,9 +97,10 @@ class SignedProducer:
         The future yields the event's id once its bundle is on disk. From then on a crash cannot lose the event.
         `cursor` is the event's position in the caller's input, and is stored together with the bundle.
         """
-        stream = zlib.crc32(event["entity_value"].encode("utf-8")) % self.partitions
+        stream = self.first_stream + zlib.crc32(event["entity_value"].encode("utf-8")) % self.partitions
         # An invalid event must not use a number, and must not cause the refusal of its neighbours.
-        draft = event_from_fields({**event, "producer": self.kid.hex(), "stream": stream, "seq": NUMBER_MAX}, self.kid)
+        numbered = {**self.defaults, **event, "producer": self.kid.hex(), "stream": stream, "seq": NUMBER_MAX}
+        draft = event_from_fields(numbered, self.kid)
         encrypt = self.encrypt_for.cipher_for(draft) if self.encrypt_for else lambda _event: None
         # This trial gives the size, and finds an invalid key. The final ciphertext needs the event's number.
         encrypt(draft)
@@ -122,7 +110,7 @@ class SignedProducer:
         entry.future.set_running_or_notify_cancel()
         with self.lock:
             if not self.seqs.has(self.kid, stream):
-                self.seqs.begin(self.kid, stream, self._scan(stream, self.highest(self.kid, stream)))
+                self.seqs.begin(self.kid, stream, self._scan(stream - self.first_stream, self.highest(self.kid, stream)))
             if sum(other.size for other in self.gathered) + entry.size > GATHER_BYTES_MAX:
                 self._close()
             self.kafka.poll(0)
@@ -188,7 +176,7 @@ class SignedProducer:
             self._produce(self.failed.popleft())
 
     def _produce(self, bundle: tuple) -> None:
-        row_id, partition, value = bundle
+        row_id, stream, value = bundle
 
         def on_delivery(error, _message):
             if error is None:
@@ -198,7 +186,7 @@ class SignedProducer:
 
         while True:
             try:
-                return self.kafka.produce(self.topic, value, partition=partition, on_delivery=on_delivery)
+                return self.kafka.produce(self.topic, value, partition=stream - self.first_stream, on_delivery=on_delivery)
             except BufferError:  # The client's queue is full.
                 self.kafka.poll(1)
             except self.client.KafkaException as error:  # For example, no transaction is open.
@@ -217,7 +205,7 @@ class SignedProducer:
             reader.assign([self.client.TopicPartition(self.topic, partition, low)])
             values = _up_to(reader, end)
             while end > low and (chunk := list(islice(values, SCAN_RECORDS))):
-                highest = self._highest_own(chunk, partition, highest)
+                highest = self._highest_own(chunk, self.first_stream + partition, highest)
             return highest
         finally:
             reader.close()

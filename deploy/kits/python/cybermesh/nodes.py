@@ -11,18 +11,22 @@ from threading import Timer
 from types import SimpleNamespace
 from urllib.parse import urlencode, urlsplit
 
-from .consensus import Decision, DecisionCertificate
+from .consensus import Decision, DecisionCertificate, EpochChange
 from .epochs import KnownEpochs
-from .limits import KIB
+from .genesis import open_genesis
+from .limits import GENESIS_BYTES_MAX, KIB
 from .receipt import CERTIFICATE, HISTORY, PATH, HistoryProof, prove
 from .refusal import Refusal, ensure
 from .schema import decode_canonical
+from .state import StateProof, check_state
 from .tokens import token_headers
 
 # The size limit of an answer. A page has at most 2 MiB of rows, or 200 rows with their proofs.
 ANSWER_BYTES_MAX = 8192 * KIB
 # An answer may take 10 s. A node that lacks the height, or limits the rate, is asked 3 times, with a pause of 1 s.
 WAIT_S, TRIES, PAUSE_S = 10, 3, 1
+# A state that is older than 60 s could show a key that has been replaced, or a used number as free.
+AGE_S_MAX = 60
 # The errors that an unreachable or misbehaving node can cause.
 BAD_ANSWER = (OSError, HTTPException, Refusal, ValueError, LookupError, TypeError, OverflowError, RecursionError)
 
@@ -66,6 +70,28 @@ class Node:
                     return answer.status, answer.read(bytes_max)
             finally:
                 deadline.cancel()
+
+
+class Rows:
+    """Reads rows of a recent state, and proves them from the genesis hash `chain`."""
+
+    def __init__(self, chain: bytes):
+        self.chain, self._known = chain, None
+
+    def read(self, node: Node, name: str, tenant: str, key: bytes, now_s: float) -> tuple:
+        """Returns the value of the row `/v1/state/NAME` or `None`, and the time of its state."""
+        if self._known is None:
+            self._known = KnownEpochs(open_genesis(node.read("/v1/genesis", GENESIS_BYTES_MAX), self.chain), [], None)
+        while changes := node.get("/v1/epoch-changes", {"from_epoch": len(self._known.ends)})["epoch_changes"]:
+            for change in changes:
+                self._known.extend(from_base64(EpochChange, change))
+        answer = node.get(f"/v1/state/{name}", {"tenant": tenant, "proof": "true"})["proof"]
+        decision, proof = proven_decision(self._known, self.chain, answer["decision"]), from_base64(StateProof, answer["rows"][0])
+        check_state(proof, decision)
+        ensure(proof.key == key, "state_proof.form", "a row that was not asked for")
+        decided_s = decision.time_us / 1e6
+        ensure(now_s - decided_s <= AGE_S_MAX, "state_proof.height", "the state is old; check the node, and this machine's clock")
+        return proof.value, decided_s
 
 
 def _shut_down(stream) -> None:

@@ -3,7 +3,7 @@
 from . import cbor, hashes, trees
 from .bundle import Bundle
 from .consensus import Qc, Tc, following
-from .event import SignedEvent
+from .events import SignedEvent
 from .limits import BATCH_BYTES_MAX, BATCH_TRANSACTIONS_MAX, BLOCK_BATCHES_MAX, GOSSIP_BYTES_MAX, ITEM_BYTES_MAX, KIB
 from .refusal import Refusal, ensure
 from .schema import HASH, INDEX, NUMBER, U16, Bits, Blob, ListOf, Maybe, Record, Tagged, Newtype

@@ -7,18 +7,14 @@ from collections.abc import Iterable
 from functools import partial
 from ssl import SSLContext
 
-from .consensus import EpochChange
 from .encryption import encrypt
-from .epochs import KnownEpochs
-from .genesis import open_genesis
-from .limits import GENESIS_BYTES_MAX, KIB, NAME_BYTES_MAX, PERIODS_MAX, READER_KEY_BYTES
-from .nodes import BAD_ANSWER, Node, from_base64, proven_decision
+from .limits import KIB, NAME_BYTES_MAX, PERIODS_MAX, READER_KEY_BYTES
+from .nodes import AGE_S_MAX, BAD_ANSWER, Node, Rows
 from .refusal import ensure
 from .schema import NUMBER, Fixed, ListOf, Record, Row, Text, decode_canonical
-from .state import StateProof, check_state
 
-# An idle chain decides every 10 s. A state that is older than 60 s could show a key that has been replaced.
-REFRESH_S, AGE_S_MAX = 10, 60
+# An idle chain decides every 10 s.
+REFRESH_S = 10
 # A node that needs more than 2 s holds up `send`, so the next refresh asks another one.
 SLOW_S = 2
 DAY_MS = 86_400_000
@@ -42,8 +38,8 @@ class Reader:
     def __init__(
         self, name: str, tenant: str, chain: bytes, nodes: Iterable[str], tls: SSLContext | None = None, token: str | None = None
     ):
-        self.name, self.tenant, self.chain = name, tenant, chain
-        self._nodes, self._lock, self._known = deque(Node(node, tls, token) for node in nodes), threading.Lock(), None
+        self.name, self.tenant, self._rows = name, tenant, Rows(chain)
+        self._nodes, self._lock = deque(Node(node, tls, token) for node in nodes), threading.Lock()
         self._row = self._absent = ReaderRow(name=name, revision=0, periods=[])
         self._decided_s, self._asked_s, self._failure = 0.0, 0.0, "no node is named"
 
@@ -83,17 +79,8 @@ class Reader:
         self._asked_s = time.monotonic()
 
     def _fetch(self, node: Node, now_s: float) -> None:
-        if self._known is None:
-            self._known = KnownEpochs(open_genesis(node.read("/v1/genesis", GENESIS_BYTES_MAX), self.chain), [], None)
-        while changes := node.get("/v1/epoch-changes", {"from_epoch": len(self._known.ends)})["epoch_changes"]:
-            for change in changes:
-                self._known.extend(from_base64(EpochChange, change))
-        answer = node.get(f"/v1/state/reader/{self.name}", {"tenant": self.tenant, "proof": "true"})["proof"]
-        decision, proof = proven_decision(self._known, self.chain, answer["decision"]), from_base64(StateProof, answer["rows"][0])
-        check_state(proof, decision)
-        is_wanted = proof.key == READERS_SPACE + f"{self.tenant}\0{self.name}".encode()
-        ensure(is_wanted, "state_proof.form", "a row that was not asked for")
-        row = self._absent if proof.value is None else decode_canonical(ReaderRow, proof.value)
-        is_recent = now_s - decision.time_us / 1e6 <= AGE_S_MAX and row.revision >= self._row.revision
-        ensure(is_recent, "state_proof.height", "the state is old; check the node, and this machine's clock")
-        self._row, self._decided_s = row, max(self._decided_s, decision.time_us / 1e6)
+        key = READERS_SPACE + f"{self.tenant}\0{self.name}".encode()
+        value, decided_s = self._rows.read(node, f"reader/{self.name}", self.tenant, key, now_s)
+        row = self._absent if value is None else decode_canonical(ReaderRow, value)
+        ensure(row.revision >= self._row.revision, "state_proof.height", "the state is old; check the node")
+        self._row, self._decided_s = row, max(self._decided_s, decided_s)

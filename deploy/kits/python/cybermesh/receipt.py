@@ -16,7 +16,7 @@ from . import trees
 from .certificates import check_decision
 from .consensus import Decision, DecisionCertificate, EpochChange
 from .epochs import EpochMemory, KnownEpochs
-from .event import ED25519_ALONE, SignedEvent
+from .events import ED25519_ALONE, SignedEvent
 from .genesis import open_genesis
 from .items import identity
 from .keys import KeyList

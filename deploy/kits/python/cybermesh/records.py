@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from . import hashes
+from .announced import decode_value
 from .consensus import Decision, EpochChange
 from .epochs import KnownEpochs
 from .genesis import open_genesis
@@ -192,12 +193,12 @@ class RecordVerifier:
     def _prove(self, partition_id: tuple, value: bytes):
         """Returns a record's number, height and leaf, or None while its proof may still arrive."""
         if partition_id == EPOCHS:
-            epoch_change = decode_canonical(EpochChange, value)
+            epoch_change = decode_value(EpochChange, value)
             if epoch_change.decision.epoch == len(self.known.committees) - 1:
                 self.known.extend(epoch_change)
             return epoch_change.decision.epoch + 1, epoch_change.decision.height, None
         if partition_id == COMMITS:
-            return self._commit(decode_canonical(CommitsRecord, value))
+            return self._commit(decode_value(CommitsRecord, value))
         record = record_from_bytes(value)
         leaf = record.leaf
         ensure(

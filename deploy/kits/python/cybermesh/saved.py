@@ -18,7 +18,7 @@ from collections import Counter
 from dataclasses import dataclass
 from itertools import product
 
-from .schema import decode_canonical
+from .announced import decode_value
 from .consensus import EpochChange
 from .limits import MIB
 from .records import ANYWHERE, COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord, RecordResult, RecordVerifier
@@ -107,7 +107,7 @@ def _decoded(partition_id: tuple, value: bytes):
     """Returns an epoch change or a commits record, or None for any other or malformed record."""
     kind = {EPOCHS: EpochChange, COMMITS: CommitsRecord}.get(partition_id)
     try:
-        return kind and decode_canonical(kind, value)
+        return kind and decode_value(kind, value)
     except Refusal:
         return None
 

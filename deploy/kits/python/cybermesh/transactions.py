@@ -18,7 +18,7 @@ from .access import (
     is_tenant,
 )
 from .consensus import Decision, Validator
-from .event import SignedEvent, decode_event, event_id
+from .events import SignedEvent, decode_event, event_id
 from .event_rules import ENFORCED, ENROL, is_type_pattern
 from .keys import KeyList
 from .limits import (

@@ -1,27 +1,15 @@
-"""A detector: reads addresses, one a line, and reports each as a finding.
+"""A detector: reports each address as a critical anomaly, and then prints the proven changes of rules until Ctrl-C.
 
-echo 198.51.100.7 | python examples/detector.py $BROKER $CYBERMESH_HOME/producers/edge-1.key
-
-An encrypted key takes the file of its passphrase as a third argument. The spent numbers are kept beside the key.
+python examples/detector.py 198.51.100.7
 """
-
 import sys
+from cybermesh import NEXT, Home
 
-from cybermesh import Refusal, Seqs, SignedProducer, open_key_file, read_passphrase
-
-if len(sys.argv) not in (3, 4):
-    sys.exit(__doc__)
-broker, key = sys.argv[1:3]
-keys = open_key_file(key, read_passphrase(sys.argv[3] if len(sys.argv) == 4 else None))
-producer = SignedProducer({"bootstrap.servers": broker}, "ai.anomalies.v1", keys, Seqs(key + ".seqs"))
-for address in sys.stdin:
-    finding = {"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "tlp": "TLP_AMBER"}
-    about = {"entity_kind": "ip", "entity_value": address.strip(), "severity_id": 4, "confidence_bp": 9000}
-    details = {"title": "Port scan", "labels": {"service": "ssh"}, "payload_text": "ports 22, 23 and 3389"}
-    try:
-        producer.send({**finding, **about, **details})
-    except Refusal as refusal:
-        print(f"skipped {address!r}: {refusal}", file=sys.stderr)
-if left := producer.flush():
-    sys.exit(f"{left} bundles were not delivered; the next run sends them")
-print("the broker has the findings; `cybermesh dlq list` shows any that the cluster refuses")
+home = Home()
+producer, finding = home.producer(), {"type": "Anomaly.Detected.v1", "severity_id": 5, "confidence_bp": 9000}
+for address in sys.argv[1:]:
+    producer.send({**finding, "entity_kind": "ip", "entity_value": address})
+producer.flush()
+for record in home.follow("control.policy.v1"):
+    if record.status == NEXT and record.leaf:
+        print("height", record.height, "has a rule for", *record.leaf.key.decode().split("\0"), flush=True)

@@ -167,7 +167,7 @@ fn evidence_row(decision: &Decision, contents: &Contents, record: EvidenceRecord
         evidence_id: record.item_id,
         r#type: "unknown".to_owned(),
         height: number(decision.height.get()),
-        proof: record.item,
+        proof: if record.event.is_empty() { record.offense } else { record.event },
         status: outcome(record.outcome),
         ..EvidenceRow::default()
     };

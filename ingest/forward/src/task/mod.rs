@@ -16,6 +16,10 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use cybermesh_client::Source;
+use cybermesh_service::time::now_us;
+use cybermesh_service::traces::{self, Sampler};
+
 use crate::clock::{Timing, pause};
 use crate::dead::{Appended, DEAD_BYTES_MAX, DeadLetter, DeadLetterFile, UNFIT_BYTES_MAX};
 use crate::files::SinkFiles;
@@ -28,9 +32,6 @@ use crate::settings::Begin;
 use crate::sink::{Batch, Position, RecordId, Sink, SinkError};
 use crate::skip::skipped_records;
 use crate::traces::begin_spans;
-use cybermesh_client::Source;
-use cybermesh_service::time::now_us;
-use cybermesh_service::traces::{self, Sampler};
 use trial::Trial;
 
 #[cfg(test)]
@@ -128,6 +129,7 @@ impl<S: Source, K: Sink> Task<S, K> {
                 };
             }
             self.knows_position = result.is_ok();
+            self.options.metrics.ready.set(result.is_ok().into());
             wait = match result {
                 Ok(()) => {
                     self.end_outage();

@@ -10,7 +10,7 @@ use cybermesh_api::pb;
 use cybermesh_consensus::retention::partition_point;
 use cybermesh_engine::EngineHandle;
 use cybermesh_executor::outbound;
-use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::commits::{CommitsRecord, encode_value};
 use cybermesh_proto::consensus::{Decision, OutboxHeads};
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::message::record_from_bytes;
@@ -163,7 +163,7 @@ impl Outbox {
         let mut records = Vec::from_iter((skip == 0).then(|| pb::OutboxRecord {
             topic: self.topics.commits().topic.into(),
             seq: outbound::commits(&commit.heads),
-            value: encode_canonical(&commit),
+            value: encode_value(&commit),
             ..pb::OutboxRecord::default()
         }));
         records.extend(leaves.into_iter().map(|(leaf, value)| pb::OutboxRecord {

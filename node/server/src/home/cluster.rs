@@ -136,8 +136,9 @@ pub(super) fn found_chain(
     let (nonce, authority) = if plan.nodes.iter().any(NodePlan::serves_others) {
         let authority =
             Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
-        for client in plan.bridges.iter().map(String::as_str).chain([CLIENT]) {
-            authority.issue(&folder.join(client), client, &[])?;
+        authority.issue(&folder.join(CLIENT), CLIENT, &[])?;
+        for (name, _) in plan.clients() {
+            authority.issue(&folder.join(name).join(CLIENT), name, &[])?;
         }
         (nonce_of(authority.certificate.as_bytes()), Some(authority))
     } else {
@@ -195,12 +196,12 @@ fn genesis(
 }
 
 /// Writes the first API key, and makes that key and the client certificate of [`found_chain`] administrators.
-/// The certificates of bridges get their own role.
+/// The certificates of bridges and services get their own roles.
 fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
     let mut principals = Vec::new();
-    for bridge in &plan.bridges {
-        check_file_name(bridge)?;
-        principals.push(principal(&format!("cert:{bridge}"), "bridge", Vec::new())?);
+    for (name, role) in plan.clients() {
+        check_file_name(name)?;
+        principals.push(principal(&format!("cert:{name}"), role, Vec::new())?);
     }
     if plan.nodes.iter().any(NodePlan::serves_others) {
         principals.push(principal(&format!("cert:{CLIENT}"), ADMINISTRATOR, Vec::new())?);

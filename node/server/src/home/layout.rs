@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use cybermesh_proto::{Code, Refusal};
@@ -11,7 +11,8 @@ use cybermesh_service::files::{PRIVATE, replace_with_mode, sync_folder_of};
 
 /// The settings of a node, in its home.
 pub const CONFIG: &str = "config.toml";
-pub(super) const GENESIS: &str = "genesis.cbor";
+/// The genesis, in a home and in the folder of a client.
+pub const GENESIS: &str = "genesis.cbor";
 pub(super) const KEY: &str = "keys/validator.key";
 /// The folder of the API's certificate.
 pub(super) const TLS: &str = "tls";
@@ -102,6 +103,19 @@ pub(super) fn check_private(path: &Path) -> Result<(), SetupError> {
     }
     let refusal = Refusal::new(Code::KeyFileMode, format!("the file has mode {:o}", mode & 0o777));
     Err(SetupError::key(path, refusal.into()))
+}
+
+/// Refuses root in another user's home, whose node could not open root's new files. Other strangers cannot enter a home.
+pub(super) fn check_owner(home: &Path) -> Result<(), SetupError> {
+    let found = fs::metadata(Data::of(home).folder).or_else(|_| fs::metadata(home));
+    let owner = found.map_err(|error| SetupError::file(home, &error))?.uid();
+    if owner == 0 || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let note = format!(
+        "the node could not open the files that root writes; run the command with `runuser -u $(id -un {owner}) --`"
+    );
+    Err(SetupError::new(Code::ConfigHome, format!("{} belongs to another user", home.display()), note))
 }
 
 /// Creates a directory and its parents with mode 0700, because keys, events and audit logs are confidential.

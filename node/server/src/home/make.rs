@@ -154,7 +154,7 @@ fn write_public(file: &Path, keys: &KeySet) -> Result<PathBuf, SetupError> {
 
 /// Runs `make` in a directory that is missing or empty. A failure restores the previous state of the
 /// directory.
-pub(super) fn in_new_folder<T, E: From<SetupError>>(
+pub fn in_new_folder<T, E: From<SetupError>>(
     folder: &Path,
     make: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {

@@ -38,6 +38,8 @@ pub struct ClusterPlan {
     pub administrators_protection: KeyProtection,
     /// The names of the bridges that run apart, in the order of their nodes. Each gets a folder with a certificate.
     pub bridges: Vec<String>,
+    /// The name and the role of each further client that gets such a folder.
+    pub services: Vec<(&'static str, &'static str)>,
     /// The way in which the first client gets its rights.
     pub first_client: FirstClient,
     /// Further settings of every `config.toml`.
@@ -205,6 +207,12 @@ impl ProducerPlan {
 }
 
 impl ClusterPlan {
+    /// Returns the name and the role of each client with a folder of its own.
+    pub fn clients(&self) -> impl Iterator<Item = (&str, &str)> {
+        let bridges = self.bridges.iter().map(|name| (name.as_str(), "bridge"));
+        bridges.chain(self.services.iter().map(|(name, role)| (*name, *role)))
+    }
+
     /// Returns the plan for a cluster on loopback, with unencrypted keys, no producers and no credentials.
     #[must_use]
     pub fn local(nodes: u16, first_port: u16) -> Self {
@@ -221,6 +229,7 @@ impl ClusterPlan {
             protection: KeyProtection::Unencrypted,
             administrators_protection: KeyProtection::Unencrypted,
             bridges: Vec::new(),
+            services: Vec::new(),
             first_client: FirstClient::Local,
             settings: Vec::new(),
         }

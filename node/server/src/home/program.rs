@@ -14,7 +14,7 @@ use cybermesh_proto::{Code, Height};
 use cybermesh_service::SetupError;
 use cybermesh_state::{FoundRecord, RecordFile, StateError};
 
-use super::layout::{self, Data};
+use super::layout::{self};
 use super::open::Home;
 use super::replace::{LockedData, Unusable};
 use super::stores::{Stores, is_damage, refused};
@@ -117,13 +117,6 @@ impl Home {
     /// Returns the results above the newest certificate of a stopped node. With `confirmed`, the call undoes these
     /// results and then releases the validator from its attestations. A second call finishes an interrupted one.
     pub fn roll_back(&self, confirmed: bool) -> Result<Uncertified, SetupError> {
-        let folder = Data::of(&self.folder).folder;
-        if fs::metadata(&folder).is_ok_and(|data| data.uid() != rustix::process::geteuid().as_raw()) {
-            let note =
-                "the node could not open the files that this command creates; run it as the folder's owner";
-            let what = format!("{} belongs to another user", folder.display());
-            return Err(SetupError::new(Code::ConfigHome, what, note));
-        }
         let Stores { mut record, found, payload, state, data, .. } = self.stores()?;
         let failed = |error| refused(&data.paths.state, &error, &data.owner);
         let reader = state.reader();

@@ -104,6 +104,7 @@ pub fn install_continued(
     progress: OnProgress<'_>,
 ) -> Result<Installed, SetupError> {
     check_protocol_version(genesis.genesis().protocol_version)?;
+    layout::check_owner(home)?;
     encryption::require(home, &Config::load(&home.join(CONFIG), &[])?)?;
     // The first pass ensures that a bad file changes nothing in the home.
     for_each_part(&mut open_continued(snapshot, genesis)?, "verifying", progress, |_| Ok(()))?;

@@ -51,6 +51,7 @@ impl Home {
 
     /// Locks the home without opening a store.
     pub fn lock_data(&self) -> Result<Arc<LockedData>, SetupError> {
+        layout::check_owner(&self.folder)?;
         encryption::require(&self.folder, &self.config)?;
         let paths = Data::of(&self.folder);
         layout::make_folder(&paths.folder)?;

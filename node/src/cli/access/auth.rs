@@ -28,7 +28,7 @@ use crate::cli::output::{Answer, plural};
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum Command {
-    /// Make an API key or a client certificate, and give its principal a first grant.
+    /// Make the folder of a client, with an API key or a certificate, and give its principal a first grant.
     Register(Box<Register>),
     /// List the principals with their grants.
     List(Box<NodeArgs>),
@@ -60,6 +60,10 @@ pub(in crate::cli) struct Register {
     credential: CredentialArgs,
     #[command(flatten)]
     grant: GrantArgs,
+    /// Also make and register a key with which the client signs findings of --tenant. That is a second change,
+    /// which only `gov propose revoke-key` ends.
+    #[arg(long, conflicts_with_all = ["proposal", "ttl", "layer", "device"])]
+    signs: bool,
     #[command(flatten)]
     signing: Signing,
 }
@@ -114,11 +118,16 @@ pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
 }
 
 async fn register(arguments: &Register) -> Result<Answer, Failure> {
-    let Register { credential, grant, signing } = arguments;
+    let Register { credential, grant, signs, signing } = arguments;
     let principal = credential.principal()?;
     let cluster = signing.nodes.find()?;
     let mut rights = ProvenRights::open(&cluster).await?;
     let grant = grant.read(&mut rights).await?;
+    let tenant = grant.tenant.to_string();
+    let of_key = credential.folder().filter(|_| *signs && tenant != "*");
+    if *signs && of_key.is_none() {
+        return Err(Failure::usage("--signs needs one tenant and a folder", "correct --tenant or --out"));
+    }
     let row = rights.principal(&principal).await?.unwrap_or_default();
     if !row.grants.is_empty() || !row.api_keys.is_empty() {
         let remedy =
@@ -126,12 +135,17 @@ async fn register(arguments: &Register) -> Result<Answer, Failure> {
         return Err(Failure::usage(format!("{principal} is already registered"), remedy));
     }
     let mut row = PrincipalRow { grants: limited(&principal, "grants", vec![grant])?, ..row };
-    let new = credential.make(row.issued_after_ms, &signing.passphrase)?;
+    let new = credential.make(row.issued_after_ms, signing, &cluster, &rights.client)?;
     if let Some(hash) = new.hash() {
         row = with_api_keys(&principal, row, vec![hash])?;
     }
     let action = set_principal(&principal, &row);
-    new.finish(signing.approve(&cluster, &mut rights.client, action).await)
+    let answer = new.finish(signing.approve(&cluster, &mut rights.client, action).await)?;
+    let Some(folder) = of_key else { return Ok(answer) };
+    let remedy = "the credential works; register the folder's key with `cybermesh gov propose register-key`";
+    let second =
+        signing.approve(&cluster, &mut rights.client, credential.add_producer(&folder, tenant)?).await;
+    Ok(answer.followed_by("signing_key", second.map_err(|failure| failure.with_remedy(remedy))?))
 }
 
 async fn list(nodes: &NodeArgs) -> Result<Answer, Failure> {
@@ -170,7 +184,7 @@ async fn renew(arguments: &Renew) -> Result<Answer, Failure> {
         let what = format!("{principal} has {API_KEYS_MAX} API keys, which is the limit");
         return Err(Failure::usage(what, "end the overlap with --keep-only"));
     }
-    let new = credential.make(row.issued_after_ms, &signing.passphrase)?;
+    let new = credential.make(row.issued_after_ms, signing, &cluster, &rights.client)?;
     let Some(hash) = new.hash() else {
         return new.finish(Ok(Answer::new(format!("issued a new certificate for {principal}"))));
     };

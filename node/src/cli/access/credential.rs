@@ -1,17 +1,25 @@
-//! Makes the credential of a principal: an API key, or a client certificate.
+//! Makes the credential of a principal, an API key or a client certificate, and the folder of that client.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cybermesh_client::{Client, Cluster, Endpoints, OwnProducer};
+use cybermesh_keys::{KeyRole, Signer as _};
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::is_short_name;
+use cybermesh_proto::genesis::STANDING_MAX;
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{RegisterKey, Role};
+use cybermesh_proto::wire::encode_canonical;
 use cybermesh_server::access::api_key;
-use cybermesh_server::home::Authority;
+use cybermesh_server::home::{Authority, CLIENT, CLIENT_TOKEN, KeyProtection, in_new_folder, new_keys};
 use cybermesh_service::tls::TlsSettings;
 use cybermesh_service::{Failure, files};
 
+use crate::cli::gov::Signing;
+use crate::cli::nodes::{copy_file, read_endpoints, write_client_folder};
 use crate::cli::output::Answer;
-use crate::cli::passphrase::PassphraseFile;
 
 #[derive(Args)]
 pub(super) struct CredentialArgs {
@@ -21,21 +29,19 @@ pub(super) struct CredentialArgs {
     /// folder.
     #[arg(long, value_name = "FILE")]
     pub(super) ca: Option<PathBuf>,
-    /// New file for the API key (mode 0600), or empty or new folder for the certificate. By default, the command
-    /// shows the key once, or uses the folder NAME.
-    #[arg(long, value_name = "PATH")]
+    /// Empty or new folder for the client's CYBERMESH_HOME: addresses, genesis, CA and credential. The default is NAME.
+    /// With `-`, the command only shows the API key, once.
+    #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,
 }
 
 /// A credential that the command has just made. Its files exist before the change is submitted, so that an
 /// interrupted command loses no key that the chain accepts.
-pub(super) enum NewCredential {
-    /// An API key that only the answer shows.
-    ShownKey { key: String, hash: Digest },
-    /// An API key in a file.
-    SavedKey { file: PathBuf, hash: Digest },
-    /// The folder of a certificate.
-    Certificate(PathBuf),
+pub(super) struct NewCredential {
+    folder: Option<PathBuf>,
+    /// The API key and its hash.
+    key: Option<(String, Digest)>,
+    needs_certificate: bool,
 }
 
 impl CredentialArgs {
@@ -45,6 +51,11 @@ impl CredentialArgs {
 
     fn short_name(&self) -> &str {
         self.name.strip_prefix(self.prefix()).unwrap_or(&self.name)
+    }
+
+    /// Returns the client's folder, unless the command only shows a key.
+    pub(super) fn folder(&self) -> Option<PathBuf> {
+        Some(self.out.clone().unwrap_or_else(|| self.short_name().into())).filter(|out| out != Path::new("-"))
     }
 
     /// Returns the principal of the credential.
@@ -60,69 +71,101 @@ impl CredentialArgs {
     pub(super) fn make(
         &self,
         revoked_ms: u64,
-        passphrase: &PassphraseFile,
+        signing: &Signing,
+        cluster: &Cluster,
+        client: &Client,
     ) -> Result<NewCredential, Failure> {
-        let name = self.short_name();
-        if let Some(ca) = &self.ca {
-            let remedy =
-                "check the path; `cybermesh init --host` creates the CA, and a `dev` cluster has none";
-            std::fs::metadata(ca).map_err(|error| Failure::file(ca, &error).with_remedy(remedy))?;
-            let folder = self.out.clone().unwrap_or_else(|| name.into());
-            Authority::open(ca, || passphrase.read(ca))?.issue_after(revoked_ms, &folder, name)?;
-            return Ok(NewCredential::Certificate(folder));
-        }
         let mut random = [0; 32];
         getrandom::fill(&mut random)
             .map_err(|error| Failure::file(Path::new("random numbers"), &error.into()))?;
-        let (key, hash) = api_key(name, random);
-        let Some(file) = &self.out else { return Ok(NewCredential::ShownKey { key, hash }) };
-        files::create_private(file, format!("{key}\n").as_bytes())?;
-        Ok(NewCredential::SavedKey { file: file.clone(), hash })
+        let (token, hash) = api_key(self.short_name(), random);
+        let (listed, authority) = signing.nodes.listed(cluster)?;
+        let key = self.ca.is_none().then(|| (token.clone(), hash));
+        let new = NewCredential {
+            folder: self.folder(),
+            needs_certificate: key.is_some() && authority.is_some(),
+            key,
+        };
+        let Some(folder) = &new.folder else {
+            return if self.ca.is_none() {
+                Ok(new)
+            } else {
+                Err(Failure::usage("a certificate needs a folder", "name one with --out"))
+            };
+        };
+
+        in_new_folder(folder, || {
+            let tls = folder.join(CLIENT);
+            if let Some(ca) = &self.ca {
+                let remedy =
+                    "check the path; `cybermesh init --host` creates the CA, and a `dev` cluster has none";
+                std::fs::metadata(ca).map_err(|error| Failure::file(ca, &error).with_remedy(remedy))?;
+                Authority::open(ca, || signing.passphrase.read(ca))?.issue_after(
+                    revoked_ms,
+                    &tls,
+                    self.short_name(),
+                )?;
+            } else {
+                files::create_private(&folder.join(CLIENT_TOKEN), format!("{token}\n").as_bytes())?;
+                authority
+                    .map(|file| copy_file(&file, &TlsSettings::in_directory(&tls).authority))
+                    .transpose()?;
+            }
+            let nodes = if listed.is_empty() { cluster.nodes.clone() } else { listed };
+            let endpoints = Endpoints {
+                brokers: cluster.brokers.clone(),
+                tls: tls.exists().then(|| CLIENT.into()),
+                ..Endpoints::new(cluster.chain, nodes)
+            };
+            write_client_folder(folder, &endpoints, client.light_client().genesis())
+        })?;
+        Ok(new)
+    }
+
+    /// Adds a producer's key to the client's folder, and returns the change that registers the key.
+    pub(super) fn add_producer(&self, folder: &Path, tenant: String) -> Result<Action, Failure> {
+        let key = PathBuf::from(format!("producers/{}.key", self.short_name()));
+        let (keys, _) =
+            new_keys(&folder.join(&key), KeyRole::Producer, Algorithm::MlDsa44, &KeyProtection::Unencrypted)?;
+        let endpoints = Endpoints {
+            producer: Some(OwnProducer { tenant: tenant.clone(), key }),
+            ..read_endpoints(folder)?
+        };
+        endpoints.write(folder).map_err(|error| Failure::file(folder, &error))?;
+        Ok(Action::RegisterKey(RegisterKey {
+            role: Role::Producer.into(),
+            key_list: encode_canonical(keys.key_list()),
+            tenant,
+            subject: self.short_name().into(),
+            types: vec!["*".into()],
+            standing_bp: STANDING_MAX.into(),
+            ..RegisterKey::default()
+        }))
     }
 }
 
 impl NewCredential {
     /// Returns the hash of an API key.
-    pub(super) const fn hash(&self) -> Option<Digest> {
-        match self {
-            Self::ShownKey { hash, .. } | Self::SavedKey { hash, .. } => Some(*hash),
-            Self::Certificate(_) => None,
-        }
+    pub(super) fn hash(&self) -> Option<Digest> {
+        self.key.as_ref().map(|(_, hash)| *hash)
     }
 
     /// Adds the credential to the answer, or removes its files if the change has failed.
     pub(super) fn finish(self, change: Result<Answer, Failure>) -> Result<Answer, Failure> {
-        if change.is_err() {
-            self.remove_files();
-        }
-        let answer = change?;
-        Ok(match self {
-            Self::ShownKey { key, .. } => answer
-                .field("API key", key)
-                .field("note", "store the key now, because the chain has only its hash"),
-            Self::SavedKey { file, .. } => answer
-                .field("API key file", file.display().to_string())
-                .field("note", "the client passes this file as --token-file"),
-            Self::Certificate(folder) => answer.field("certificate", folder.display().to_string()).field(
-                "note",
-                "copy the folder to the client, and set `tls` in its endpoints.json to that folder",
-            ),
-        })
-    }
-
-    fn remove_files(&self) {
-        let files = match self {
-            Self::ShownKey { .. } => Vec::new(),
-            Self::SavedKey { file, .. } => vec![file.clone()],
-            Self::Certificate(folder) => {
-                let TlsSettings { certificate, key, authority } = TlsSettings::in_directory(folder);
-                vec![key, certificate, authority]
-            }
+        let warning = "nodes with TLS take an API key alone only with access.token_replaces_certificate; otherwise use --ca";
+        let change =
+            change.map(|answer| answer.optional("warning", self.needs_certificate.then_some(warning)));
+        let Some(folder) = self.folder else {
+            let answer = change?.optional("API key", self.key.map(|(key, _)| key));
+            return Ok(answer.field("note", "store the key now, because the chain has only its hash"));
         };
-        for file in files {
-            if let Err(error) = std::fs::remove_file(&file) {
-                eprintln!("warning: cannot remove {}: {error}", file.display());
-            }
+        if change.is_err()
+            && let Err(error) = std::fs::remove_dir_all(&folder)
+        {
+            eprintln!("warning: cannot remove {}: {error}", folder.display());
         }
+        Ok(change?
+            .field("folder", folder.display().to_string())
+            .field("note", "the folder is secret; copy it to the client, and set CYBERMESH_HOME to it"))
     }
 }

@@ -5,6 +5,7 @@ mod check;
 mod sources;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -18,8 +19,10 @@ use cybermesh_service::{Exit, Failure};
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::{Answer, LogArgs};
 use super::passphrase::PassphraseFile;
+use super::policy::{enabled_policies, parse_policy};
 use super::rows::tenant_of_key;
 use crate::local::SENSOR_KEY;
+use crate::presets::POLICIES;
 use sources::SourceArgs;
 pub(super) use sources::read_config;
 
@@ -30,7 +33,8 @@ pub(super) struct Gateway {
     command: Option<Command>,
     #[command(flatten)]
     sources: SourceArgs,
-    /// Producer key file, which no other program may use. The default is producers/sensor.key beside endpoints.json.
+    /// Producer key file, which no other program may use. The default is producers/sensor.key beside endpoints.json, or else
+    /// the key that this file names.
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
     /// Begin the missing counter file of a socket with this number, instead of asking a node for the highest used one.
@@ -69,7 +73,16 @@ fn serve(arguments: &Gateway) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let has_topics = of_file.as_ref().is_some_and(|settings| !settings.sources.is_empty());
     let connection = has_topics.then(|| arguments.brokers.find(&cluster)).transpose()?;
-    let key_file = arguments.key.clone().unwrap_or_else(|| cluster.folder.join(SENSOR_KEY));
+    let own = arguments
+        .nodes
+        .endpoints()?
+        .1
+        .and_then(|listed| listed.producer)
+        .filter(|_| !cluster.folder.join(SENSOR_KEY).exists());
+    let key_file = arguments
+        .key
+        .clone()
+        .unwrap_or_else(|| cluster.folder.join(own.map_or(SENSOR_KEY.into(), |own| own.key)));
     // An encrypted key file is opened once, because each opening asks for the passphrase.
     let opened = Cell::new(None);
     let settings = match of_file {
@@ -81,6 +94,10 @@ fn serve(arguments: &Gateway) -> Result<Answer, Failure> {
             arguments.sources.settings(&network, &tenant)?
         }
     };
+    let (nodes, tenant, presets) =
+        (arguments.nodes.clone(), settings.tenant.clone(), settings.presets.clone());
+    // Silent nodes must not delay the start.
+    std::thread::spawn(move || warn_without_policies(&nodes, &tenant, &presets));
     let open_key = &|file: &Path| {
         let keys = opened.take().map_or_else(|| open_key(arguments, &cluster, file), Ok)?;
         Ok(KeySigner { keys, cluster: cluster.clone(), readers: Vec::new() })
@@ -97,6 +114,20 @@ fn serve(arguments: &Gateway) -> Result<Answer, Failure> {
     };
     cybermesh_gateway::serve(&settings, connection, &start)?;
     Ok(Answer::new("stopped"))
+}
+
+/// Warns of each preset whose ready policy is not enabled.
+fn warn_without_policies(nodes: &NodeArgs, tenant: &str, presets: &BTreeSet<String>) -> Result<(), Failure> {
+    for (preset, text) in POLICIES.iter().filter(|(preset, _)| presets.contains(*preset)) {
+        let name = parse_policy(preset.as_ref(), text)?.policy.id.name;
+        if block_on(enabled_policies(nodes, tenant))?.iter().all(|policy| policy.id.name != name) {
+            let remedy = format!(
+                "unless a policy of your own covers these events, run `cybermesh policy add {preset}`"
+            );
+            tracing::warn!(event = "gateway_no_policy", preset, remedy);
+        }
+    }
+    Ok(())
 }
 
 fn open_key(arguments: &Gateway, cluster: &Cluster, file: &Path) -> Result<KeySet, Failure> {

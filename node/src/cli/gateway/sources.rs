@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
 use cybermesh_gateway::{CONFIG_REMEDY, Settings, ShortOptions};
-use cybermesh_service::{Failure, files};
+use cybermesh_service::{Exit, Failure, files};
 use ipnet::IpNet;
 
 /// The configuration file has at most 1 MiB, enough for thousands of templates.
@@ -90,5 +90,7 @@ pub(in crate::cli) fn read_config(file: &Path) -> Result<Settings, Failure> {
     let text = files::read(file, CONFIG_BYTES_MAX)?;
     let refused = |refusal| Failure::refused(format!("{} is invalid", file.display()), refusal);
     let settings = Settings::parse(&String::from_utf8_lossy(&text));
-    settings.map_err(refused).map_err(|failure| failure.with_remedy(CONFIG_REMEDY))
+    settings
+        .map_err(refused)
+        .map_err(|failure| Failure { exit: Exit::Usage, ..failure.with_remedy(CONFIG_REMEDY) })
 }

@@ -11,7 +11,7 @@ use super::change::{
 };
 use super::proposal::{unsigned, write};
 use super::upgrade::Upgrade;
-use crate::cli::nodes::parse_genesis;
+use crate::cli::nodes::GenesisArg;
 use crate::cli::output::Answer;
 
 /// The kinds of governance changes.
@@ -54,9 +54,8 @@ struct Terms {
     /// status`).
     #[arg(long = "until-height", value_name = "HEIGHT")]
     until: u64,
-    /// Genesis hash of the target chain.
-    #[arg(long, env = "CYBERMESH_GENESIS")]
-    genesis: String,
+    #[command(flatten)]
+    genesis: GenesisArg,
     /// Output file for the proposal; `-` is standard output.
     #[arg(long)]
     out: PathBuf,
@@ -79,7 +78,7 @@ impl Propose {
 
 impl<T: Args + Change> Proposed<T> {
     fn write(&self) -> Result<Answer, Failure> {
-        let chain = parse_genesis(&self.terms.genesis)?;
+        let chain = self.terms.genesis.trusted()?;
         write(&self.terms.out, unsigned(chain, self.terms.until, &self.terms.reason, self.change.action()?)?)
     }
 }

@@ -10,10 +10,11 @@ use cybermesh_service::{Exit, Failure, files};
 
 use crate::cli::output::{Answer, plural};
 use crate::cli::person::PersonsArg;
+use crate::presets::POLICIES;
 
 #[derive(Args)]
 pub(in crate::cli) struct FileArgs {
-    /// The policy file; `-` is standard input.
+    /// The policy file, or the name of a preset such as sshd; `-` is standard input.
     pub(super) file: PathBuf,
 }
 
@@ -23,6 +24,9 @@ fn load(path: &Path) -> Result<PolicyFile, Failure> {
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
+    if let Some((_, text)) = POLICIES.iter().find(|(preset, _)| path == Path::new(preset)) {
+        return Ok((*text).to_owned());
+    }
     String::from_utf8(files::read(path, FILE_BYTES_MAX)?)
         .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), "save the file as UTF-8"))
 }

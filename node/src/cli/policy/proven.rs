@@ -10,8 +10,7 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_service::Failure;
 
 use crate::cli::access::parse_tenant;
-use crate::cli::nodes::NodeArgs;
-use crate::cli::nodes::with_proof;
+use crate::cli::nodes::{NodeArgs, with_proof};
 use crate::cli::output::Answer;
 
 #[derive(Args)]

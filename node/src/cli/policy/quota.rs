@@ -31,7 +31,9 @@ fn show(state: &mut State<'_>, tenant: Option<&str>) -> Result<Answer, Error> {
         for (policy, position, quota) in state.in_force(tenant)?.all_quotas() {
             let mut holders = Vec::new();
             for usage in usages.iter().filter(|usage| usage.account.policy == *policy) {
-                let owner = usage.account.kid.map_or(Ok(None), |kid| state.owner(kid))?;
+                // A node that withholds the names must not hide the usage.
+                let named = |kid| state.owner(kid).map(|name| name.unwrap_or_else(|| format!("key {kid}")));
+                let owner = usage.account.kid.map(named).transpose()?;
                 // An earlier revision may have had the other kind of quota at this position.
                 if usage.account.quota == position && owner.is_some() == (quota.per == Per::Producer) {
                     holders.push((owner.unwrap_or("(all)".into()), usage.events, usage.bytes));

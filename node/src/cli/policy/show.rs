@@ -9,8 +9,7 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_service::Failure;
 
 use super::proven::{Name, Proven, Tenants};
-use crate::cli::nodes::NodeArgs;
-use crate::cli::nodes::with_proof;
+use crate::cli::nodes::{NodeArgs, with_proof};
 use crate::cli::output::{Answer, plural};
 
 #[derive(Args)]
@@ -107,21 +106,30 @@ pub(super) async fn history(History { name, limit, nodes }: &History) -> Result<
     all.retain(|revision| name.as_ref().is_none_or(|name| name.matches(&revision.policy.id)));
     all.sort_by_key(|revision| (revision.at_ms, revision.number));
 
-    let mut lines = Vec::new();
+    let mut revisions = Vec::new();
     for revision in all.iter().skip(all.len().saturating_sub(*limit)) {
-        lines.push(
-            [vec![height(&mut client, revision).await?], line(&pb::Policy::new(revision, &[]))].concat(),
-        );
+        let policy = pb::Policy::new(revision, &[]);
+        revisions.push(Dated { height: height(&mut client, revision).await?, policy });
     }
-    let headline = format!("{} of {}", lines.len(), plural(all.len(), "revision"));
-    Ok(proven.answer(headline).table("revisions", &[&["height"], COLUMNS.as_slice()].concat(), lines))
+    let answer = proven.answer(format!("{} of {}", revisions.len(), plural(all.len(), "revision")));
+    let line = |dated: &Dated| {
+        [vec![dated.height.map_or("–".into(), |height| height.to_string())], line(&dated.policy)].concat()
+    };
+    Ok(answer.entries("revisions", &[&["height"], COLUMNS.as_slice()].concat(), &revisions, line))
+}
+
+#[derive(serde::Serialize)]
+struct Dated {
+    height: Option<u64>,
+    #[serde(flatten)]
+    policy: pb::Policy,
 }
 
 /// Returns the height from the transaction's receipt, unless the node has pruned it or the client may not read it.
-async fn height(client: &mut Client, revision: &Revision) -> Result<String, Failure> {
-    let Some(id) = revision.transaction else { return Ok("0".into()) };
+async fn height(client: &mut Client, revision: &Revision) -> Result<Option<u64>, Failure> {
+    let Some(id) = revision.transaction else { return Ok(Some(0)) };
     match client.item(id, 0).await {
-        Err(error) if error.is_denial() => Ok("–".into()),
-        found => Ok(found?.map_or_else(|| "–".into(), |item| item.verified.height.to_string())),
+        Err(error) if error.is_denial() => Ok(None),
+        found => Ok(found?.map(|item| item.verified.height.get())),
     }
 }

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use cybermesh_ingest::kafka::{PartitionScan, TopicPartition};
 use cybermesh_keys::Fast;
-use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::commits::{CommitsRecord, decode_value};
+use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Failure, files};
@@ -144,7 +144,7 @@ fn recover_cursors(folder: &Path, topics: &Topics, cursors: &mut Cursors) -> Res
             }
         })?;
         let damaged = |refusal| Failure::refused(format!("refused: {}", file.display()), refusal);
-        let CommitsRecord { heads, .. } = decode_canonical(&newest).map_err(damaged)?;
+        let CommitsRecord { heads, .. } = decode_value(&newest).map_err(damaged)?;
         if commits.head(&heads) <= before {
             return Err(damaged(Refusal::new(
                 Code::RecordOrder,
@@ -218,7 +218,7 @@ impl Saver<'_> {
             fs::remove_file(&path).map_err(failed)?;
             return Ok(false);
         };
-        let CommitsRecord { heads, .. } = decode_canonical(&newest.value)
+        let CommitsRecord { heads, .. } = decode_value(&newest.value)
             .map_err(|refusal| Failure::refused("cannot decode a proven record", refusal))?;
         let announced = Instant::now();
         for partition in topics.partitions() {

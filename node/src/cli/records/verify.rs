@@ -19,6 +19,7 @@ use cybermesh_verify::{Defect, Pass, Report, SavedCheck, Scope};
 use prost::Message as _;
 
 use super::{GENESIS_FILE, for_each_record, open_genesis, segments, show_progress};
+use crate::cli::nodes::GenesisArg;
 use crate::cli::outcome::identity;
 use crate::cli::output::{Answer, plural};
 
@@ -28,9 +29,8 @@ pub(in crate::cli) struct Records {
     /// `genesis.cbor` of any node, or any receipt.
     #[arg(required = true)]
     files: Vec<PathBuf>,
-    /// The genesis hash you trust: 64 hex digits.
-    #[arg(long, env = "CYBERMESH_GENESIS")]
-    pub(in crate::cli) genesis: String,
+    #[command(flatten)]
+    pub(in crate::cli) genesis: GenesisArg,
     /// Also print the outcome of this event, given by its id or as the file of the signed event.
     #[arg(long, value_name = "ID")]
     event: Option<String>,

@@ -13,11 +13,9 @@ use cybermesh_service::process::block_on;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::filter::cover;
-use super::filter::{Paging, Range, with_completeness, with_kind, with_next};
+use super::filter::{Paging, Range, cover, with_completeness, with_kind, with_next};
 use crate::cli::nodes::NodeArgs;
-use crate::cli::output::shown;
-use crate::cli::output::{Answer, Format, plural};
+use crate::cli::output::{Answer, Format, plural, shown};
 use crate::cli::person::PersonsArg;
 use crate::cli::rule_rows::{
     HINT_TIMEOUT, creator, parse_subject, reason, scope_label, subject_label, summary,

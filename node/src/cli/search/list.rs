@@ -11,8 +11,7 @@ use super::filter::{Filter, Paging, with_completeness, with_kind, with_next};
 use super::found::{search, verify};
 use crate::cli::agent_rows::{sensor, subject, title};
 use crate::cli::nodes::NodeArgs;
-use crate::cli::output::severity_name;
-use crate::cli::output::{Answer, Format, plural};
+use crate::cli::output::{Answer, Format, plural, severity_name};
 use crate::cli::table::Table;
 
 #[derive(Args)]

@@ -87,6 +87,7 @@ pub(in crate::cli) fn run(
             utc_from_ms(range.start)
         ))
         .field("proven", "the keys, their conduct and their quotas")
+        .optional("not readable", list.as_of.as_ref().and_then(|as_of| optional(&as_of.withheld.join(", "))))
         .optional("verdicts", (!list.verdicts_complete).then_some("only the newest count; shorten --since"));
         let answer = with_completeness(answer, client.name(), list.as_of.as_ref());
         Ok(with_next(answer, optional(&next).as_ref()).list(table).of(&list))
@@ -112,7 +113,7 @@ fn row(detector: &pb::Detector, range_ms: &std::ops::Range<u64>) -> Vec<Value> {
         json!(detector.name),
         json!(detector.tenant),
         json!(state),
-        json!(last_event_at.and(Some(age))),
+        json!(last_event_at.map_or("none found", |_| &age)),
         json!(events),
         json!(events.map(|events| per_hour(events, range_ms.end.saturating_sub(range_ms.start)))),
         json!(confirmed),

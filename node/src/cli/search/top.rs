@@ -7,15 +7,12 @@ use cybermesh_service::persons::Names;
 use cybermesh_service::process::block_on;
 use serde_json::{Value, json};
 
-use super::filter::cover;
-use super::filter::{Filter, PAGE_MAX, with_completeness, with_kind};
+use super::filter::{Filter, PAGE_MAX, cover, with_completeness, with_kind};
 use super::found::verify;
 use crate::cli::agent_rows::{subject, title};
 use crate::cli::nodes::NodeArgs;
-use crate::cli::output::severity_name;
-use crate::cli::output::{Answer, plural};
-use crate::cli::table::Format;
-use crate::cli::table::Table;
+use crate::cli::output::{Answer, plural, severity_name};
+use crate::cli::table::{Format, Table};
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum Command {

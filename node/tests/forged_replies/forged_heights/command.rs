@@ -31,8 +31,7 @@ impl Drop for Forwarder {
 /// Returns a folder with the endpoint of one node, and with the HTTP sink `hook`, which has these further settings.
 fn folder(node: &Node, endpoint: Endpoint, settings: &str) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
-    let endpoints =
-        Endpoints { genesis: node.chain_id(), nodes: vec![endpoint], brokers: Vec::new(), tls: None };
+    let endpoints = Endpoints::new(node.chain_id(), vec![endpoint]);
     endpoints.write(folder.path()).unwrap();
     let sink = format!("[[sink]]\nname = 'hook'\nhttp = 'http://127.0.0.1:1'\n{settings}");
     std::fs::write(folder.path().join("forward.toml"), sink).unwrap();

@@ -39,7 +39,7 @@ pub use page::page_size;
 pub use proven::{LISTS, ProvenRows, Reads};
 pub use rules::with_percent;
 pub use score::format_bp;
-pub use state::{Call, Error, Question, Source, State, argument, parse_scope, parse_subject};
+pub use state::{Call, Error, Question, Source, State, argument, check_kind, parse_scope, parse_subject};
 pub use timestamp::{Timestamp, at, ms, utc_from_ms};
 
 /// The generated messages. The files in `proto/cybermesh/model/v1` document them.

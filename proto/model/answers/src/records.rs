@@ -184,8 +184,8 @@ fn score(score: control::Reputation) -> pb::ScoreChange {
 fn evidence(record: &control::EvidenceRecord) -> pb::Evidence {
     let validator = optional(&record.validator);
     let (event, proof) = match validator {
-        Some(_) => (None, Some(record.item.clone())),
-        None => (encoded_event(&record.item), None),
+        Some(_) => (None, Some(record.offense.clone())),
+        None => (encoded_event(&record.event), None),
     };
     let outcome = Some(pb::Outcome::new(record.outcome));
     pb::Evidence { id: hex::encode(&record.item_id), outcome, validator, event, proof }
@@ -273,7 +273,8 @@ mod tests {
         let score = control::Reputation { score_bp: 4200, ..Default::default() };
         assert_eq!(rendered(Topic::Reputation, score.encode_to_vec())["score"]["score_bp"], 4200);
 
-        let offense = control::EvidenceRecord { validator: "n".into(), item: vec![1], ..Default::default() };
+        let offense =
+            control::EvidenceRecord { validator: "n".into(), offense: vec![1], ..Default::default() };
         assert_eq!(rendered(Topic::Evidence, offense.encode_to_vec())["evidence"]["proof"], "AQ==");
 
         let leaf = AuditLeaf {
@@ -284,7 +285,7 @@ mod tests {
             entry: AuditEntry::Fault(ItemId(sha256(&[]))),
             nonce: Fixed([7; 16]),
         };
-        let audit = control::AuditRecord { index: 5, leaf: encode_canonical(&leaf) };
+        let audit = control::AuditRecord { index: 5, leaf: encode_canonical(&leaf), ..Default::default() };
         assert_eq!(rendered(Topic::Audit, audit.encode_to_vec())["audit"]["kind"], "fault");
     }
 

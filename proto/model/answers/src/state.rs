@@ -257,13 +257,19 @@ pub fn parse_scope(tenant: &str) -> Result<Option<&str>, Refusal> {
 
 /// Parses the fields `subject` and `kind`. Without a kind, the subject is an address, a prefix or a host.
 pub fn parse_subject(subject: &str, kind: &str) -> Result<Subject, Refusal> {
-    if kind.len() > 32 || !kind.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_')) {
-        return Err(argument("kind: expected a word in lower case, such as ip or user"));
-    }
+    check_kind(kind)?;
     let (kind, expected) = match kind {
         "" if subject.contains('/') => ("cidr", "prefix; a subject of another kind needs `kind`"),
         "" => ("host", "address or host name; a subject of another kind needs `kind`"),
         kind => (kind, kind),
     };
     Subject::parse(kind, subject).ok_or_else(|| argument(format!("subject: expected a valid {expected}")))
+}
+
+/// Checks the field `kind`.
+pub fn check_kind(kind: &str) -> Result<(), Refusal> {
+    if kind.len() > 32 || !kind.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_')) {
+        return Err(argument("kind: expected a word in lower case, such as ip or user"));
+    }
+    Ok(())
 }

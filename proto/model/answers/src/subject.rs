@@ -35,8 +35,14 @@ impl Question for pb::GetSubjectRequest {
             scope: scope.into(),
             action: action.map_or(0, u8::from).into(),
         };
+        let whole = effective.is_some_and(|rule| rule.action.blocks() && is_whole(rule));
+        let mut parts = exceptions.iter().map(|(_, action)| action.is_some_and(RuleAction::blocks));
+        let blocked = match scope {
+            Some(_) => whole && parts.all(|blocks| blocks),
+            None => whole || parts.any(|blocks| blocks),
+        };
         let mut answer = pb::Subject {
-            blocked: Some(effective.is_some_and(|rule| rule.action.blocks() && is_whole(rule))),
+            blocked: Some(blocked),
             kind: subject.kind.to_string(),
             value: subject.value.to_string(),
             exceptions: exceptions.into_iter().map(result).collect(),
@@ -44,15 +50,6 @@ impl Question for pb::GetSubjectRequest {
             pending_rules: pending_rules(state, &tenants, scope, &subject)?,
             ..Default::default()
         };
-        if scope.is_none()
-            && answer
-                .exceptions
-                .iter()
-                .any(|part| matches!(part.action(), pb::RuleAction::Deny | pb::RuleAction::Quarantine))
-        {
-            answer.blocked = Some(true);
-        }
-
         let mut switches = Switches::among(&matching, state.now_ms);
         for rule in
             ranked(matching.iter().filter(|rule| rule.action != RuleAction::Suspend), None, state.now_ms)
@@ -181,10 +178,11 @@ fn missing_condition(
     let Some((thresholds, _)) = policies.score(&parameters, subject) else {
         return Ok("a policy has turned the score off".into());
     };
-    let Some(score) = score else { return Ok("this client can read no finding about it".into()) };
+    let needed = format!("a rule from the score needs a score of {}", format_bp(thresholds.deny));
+    let Some(score) = score else { return Ok(format!("this client can read no finding about it; {needed}")) };
     let agreed = score.corroboration.unwrap_or_default();
     Ok(if u64::from(score.score_bp) < thresholds.deny {
-        format!("a rule from the score needs a score of {}", format_bp(thresholds.deny))
+        needed
     } else if !agreed.alone && u64::from(agreed.points) < agreed.needed {
         format!("too few producers agree: {agreed}")
     } else {

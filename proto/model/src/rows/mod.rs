@@ -210,6 +210,17 @@ pub fn decode<R: Row>(key: &[u8], bytes: &[u8]) -> Result<R, ViewError> {
     })
 }
 
+impl ViewError {
+    /// The text that ends the error for rows that differ from the tree.
+    pub const DIFFERS: &str = "differ from the tree";
+
+    /// Returns the error for a damaged, missing or extra row of a subtree.
+    #[must_use]
+    pub fn differs(subtree: &[u8]) -> Self {
+        Self::Fault(format!("the rows of the subtree {} {}", keys::describe_subtree(subtree), Self::DIFFERS))
+    }
+}
+
 /// Formats the start of a key as hex, for error messages.
 fn hex_prefix(key: &[u8]) -> String {
     hex::encode(key.get(..40).unwrap_or(key))

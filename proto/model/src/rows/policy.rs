@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use cybermesh_proto::limits::{POLICY_BYTES_MAX, STATE_KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::wire::Blob;
-use cybermesh_proto::{ItemId, Kid};
+use cybermesh_proto::{ItemId, Kid, numbered};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
-use crate::numbered::numbered;
 use crate::policy::{Invalid, Policy, PolicyId, Rate, check_totals};
 
 /// `max_blocks` is counted in slots of five minutes.

@@ -4,11 +4,10 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::{Blob, List, Text, encode_canonical};
-use cybermesh_proto::{Digest, Height, ItemId, Kid};
+use cybermesh_proto::{Digest, Height, ItemId, Kid, numbered};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
-use crate::numbered::numbered;
 use crate::policy::PolicyId;
 use crate::subject::Subject;
 

@@ -67,7 +67,7 @@ impl Authors {
         let (text, mode) = if self.files.is_empty() || !rng.once_in(3) {
             (file(rng), if rng.once_in(5) { Mode::Shadow } else { Mode::Enabled })
         } else {
-            (rng.pick(&self.files[self.files.len().saturating_sub(8)..]).clone(), *rng.pick(Mode::ALL))
+            (rng.pick(&self.files[self.files.len().saturating_sub(8)..]).clone(), *rng.pick(&Mode::ALL))
         };
         let policy = compiled(&text);
         self.positions.insert(encode_canonical(&policy), self.files.len());

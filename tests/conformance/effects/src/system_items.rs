@@ -10,9 +10,8 @@ use cybermesh_model::policy::Policy;
 use cybermesh_model::rows::Mode;
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
-use cybermesh_proto::consensus::VoteStatement;
 use cybermesh_proto::consensus::{
-    Evidence, Header, Item, ItemKind, LogReportStatement, LogState, Pair, Signed, Validator,
+    Evidence, Header, Item, ItemKind, LogReportStatement, LogState, Pair, Signed, Validator, VoteStatement,
 };
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};

@@ -109,9 +109,6 @@ async fn register_bridge(cluster: &TestCluster, index: usize, broker: &str) -> R
     let node = cluster.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
     let mut command = Command::new(&cluster.program);
     command.args(["bridge", "--node", &node.plan.grpc.to_string(), "--broker", broker]);
-    command.args(["--genesis", &cluster.local.chain.to_string()]).env("CYBERMESH_HOME", &folder);
-    for (option, file) in [("certificate", "tls.crt"), ("key", "tls.key"), ("authority", "ca.crt")] {
-        command.arg(format!("--tls-{option}={folder}/{file}"));
-    }
+    command.env("CYBERMESH_HOME", &folder);
     Ok(command)
 }

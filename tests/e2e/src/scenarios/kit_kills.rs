@@ -86,20 +86,15 @@ impl Kit {
 
     /// Returns the command of a detector that reads its standard input.
     fn detector(self, cluster: &TestCluster, broker: &str) -> Result<Command, TestError> {
-        let (folder, key) = (&cluster.local.folder, cluster.local.producers.first());
+        let folder = &cluster.local.folder;
         let mut command = match self {
             Self::Python => Command::new(std::env::var_os("KAFKA_PYTHON").ok_or_else(broker::missing)?),
             Self::Go => Command::new(go_example(folder, "detector")?),
         };
         match self {
-            Self::Python => {
-                command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/detector.py"), broker]).args(key)
-            }
-            Self::Go => command.args(["-broker", broker, "-key"]).args(key).arg("/dev/stdin"),
+            Self::Python => command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/detector.py"), broker]),
+            Self::Go => command.args(["-broker", broker, "/dev/stdin"]),
         };
-        // A kit asks the program `cybermesh` for the numbers of a new stream.
-        let programs = cluster.program.parent().unwrap_or(folder).display();
-        command.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap_or_default()));
         command.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/python"));
         command.env("CYBERMESH_HOME", folder).stdin(Stdio::piped()).kill_on_drop(true);
         command.stderr(File::create(folder.join("detector.log"))?);
@@ -137,8 +132,7 @@ async fn check_follower(
     broker: &str,
 ) -> Result<(), TestError> {
     let mut command = Command::new(go_example(&cluster.local.folder, "follow")?);
-    command.args(["-broker", broker, "-genesis", &cluster.local.chain.to_string()]);
-    command.args(cluster.local.nodes.first().map(|node| node.home.join("genesis.cbor")));
+    command.args(["-broker", broker]).env("CYBERMESH_HOME", &cluster.local.folder);
     let mut follower = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let output = follower.stdout.take().ok_or_else(|| std::io::Error::other("the follower has no output"))?;
     let mut lines = BufReader::new(output).lines();

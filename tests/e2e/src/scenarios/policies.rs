@@ -135,8 +135,8 @@ async fn replay_warns_of_a_false_positive(site: &mut Site<'_>) -> Result<String,
     let text = run_cli(site.cluster, &["policy", "whatif", &candidate, "--since", "7d"]).await?;
     let summary = "+3 blocks, −0 blocks; 1 new block hits a judged false positive";
     ensure(text.lines().last() == Some(summary) && text.contains("ip 198.18.0.3"), || text.clone())?;
-    let token = path(site.cluster, "acme.token");
-    site.administer(&["auth", "register", "soc", "--role", "auditor", "--tenant", TENANT, "--out", &token])
+    let (folder, token) = (path(site.cluster, "soc"), path(site.cluster, "soc/client.token"));
+    site.administer(&["auth", "register", "soc", "--role", "auditor", "--tenant", TENANT, "--out", &folder])
         .await?;
     let mut refusal = String::new();
     let is_refused = async |cluster: &TestCluster| {

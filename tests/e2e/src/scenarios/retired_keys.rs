@@ -12,10 +12,10 @@ use std::process::Stdio;
 
 use cybermesh_client::{Channels, Client, Endpoint};
 use cybermesh_ingest::kafka::{Connection, TopicPartition, scan};
-use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::commits::{CommitsRecord, decode_value, encode_value};
 use cybermesh_proto::consensus::{AttestationStatement, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::receipt::DecisionProof;
-use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
+use cybermesh_proto::wire::List;
 use cybermesh_proto::{Code, Count, Epoch, Height};
 use cybermesh_server::home::Home;
 use tokio::process::{Child, Command};
@@ -143,7 +143,7 @@ impl Founders {
             decision: decision.hash(),
             attestations: sign_by_quorum(&self.homes, &AttestationStatement::of(decision))?,
         });
-        Ok(encode_canonical(&record))
+        Ok(encode_value(&record))
     }
 
     /// Starts the nodes from their backups, and waits until they have certified a height of epoch 0 above its `end`.
@@ -198,7 +198,10 @@ fn read(connection: &Connection, topic: &str) -> Result<Vec<(u64, Vec<u8>)>, Tes
 }
 
 /// Decodes the last record of a topic with one partition.
-fn newest<T: Wire>(connection: &Connection, topic: &str) -> Result<T, TestError> {
+fn newest<T: cybermesh_proto::commits::Announced>(
+    connection: &Connection,
+    topic: &str,
+) -> Result<T, TestError> {
     let (_, value) = read(connection, topic)?.pop().unwrap_or_default();
-    Ok(decode_canonical(&value).map_err(std::io::Error::other)?)
+    Ok(decode_value(&value).map_err(std::io::Error::other)?)
 }

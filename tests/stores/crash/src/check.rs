@@ -13,7 +13,7 @@ use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::{BatchId, Digest, Height, ItemId};
 use cybermesh_state::fixtures::{TENANT, all_events, find_all, key, leaf_bytes};
 use cybermesh_state::store::Log;
-use cybermesh_state::{ItemPosition, SafetyRecordStatus, StateReader, record_status};
+use cybermesh_state::{ItemPosition, StateReader};
 use cybermesh_verify::check_state;
 
 use crate::acks::Acks;
@@ -61,14 +61,10 @@ fn record(stores: &Stores, acks: &Acks) -> Result<(), CrashError> {
     ensure(synced_generation <= acks.record, || {
         format!("the state store has synced generation {synced_generation}, which was never acknowledged")
     })?;
-    let status = record_status(generation, synced_generation, stores.first_boot);
-    let correct = match status {
-        SafetyRecordStatus::Intact => true,
-        SafetyRecordStatus::FirstBoot => acks.record == 0,
-        SafetyRecordStatus::RecordMissing | SafetyRecordStatus::RecordOlder { .. } => false,
-    };
+    let is_first_boot = stores.first_boot && synced_generation == 0 && acks.record == 0;
+    let correct = generation.map_or(is_first_boot, |found| found >= synced_generation);
     ensure(correct, || {
-        format!("the record status is {status:?} after generation {} was acknowledged", acks.record)
+        format!("the record has generation {generation:?} after generation {} was acknowledged", acks.record)
     })
 }
 

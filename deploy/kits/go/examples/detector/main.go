@@ -1,6 +1,6 @@
 // The detector reports each address in a file as a finding. After a crash it continues at the first line that it has not sent.
 //
-//	go run ./examples/detector -key edge-1.key addresses.txt
+//	go run ./examples/detector addresses.txt
 package main
 
 import (
@@ -21,25 +21,27 @@ import (
 )
 
 func main() {
-	broker := flag.String("broker", "127.0.0.1:9092", "host and port of a Kafka broker")
-	keyFile := flag.String("key", "", "private key file; CYBERMESH_PASSPHRASE opens an encrypted one")
+	broker := flag.String("broker", "", "host and port of a Kafka broker, instead of those in CYBERMESH_HOME")
 	dev := flag.Bool("dev", false, "use the older Kafka protocol that the broker of cybermesh dev needs")
 	flag.Parse()
-	kafka := []kgo.Opt{kgo.SeedBrokers(*broker)}
+	home, err := cybermesh.OpenHome()
+	if err != nil {
+		log.Fatal(err)
+	}
+	if *broker != "" {
+		home.Kafka = []kgo.Opt{kgo.SeedBrokers(*broker)}
+	}
 	if *dev {
-		kafka = append(kafka, kgo.MaxVersions(kversion.V2_3_0()))
+		home.Kafka = append(home.Kafka, kgo.MaxVersions(kversion.V2_3_0()))
 	}
 	ctx := context.Background()
 
-	keys, err := cybermesh.OpenKeyFile(*keyFile, os.Getenv("CYBERMESH_PASSPHRASE"))
+	config, err := home.Producer(os.Getenv("CYBERMESH_PASSPHRASE"))
 	check(err)
 	input, err := os.Open(flag.Arg(0))
 	check(err)
-	check(ping(ctx, kafka))
-	producer, err := cybermesh.NewProducer(ctx, cybermesh.ProducerConfig{
-		Kafka: kafka, Topic: "ai.anomalies.v1",
-		Keys: keys, Network: "cybermesh", Tenant: "acme", Journal: *keyFile + ".journal",
-	})
+	check(ping(ctx, home.Kafka))
+	producer, err := cybermesh.NewProducer(ctx, config)
 	check(err)
 	sent, err := strconv.Atoi(cmp.Or(string(producer.Resumed()), "0"))
 	check(err)

@@ -1,15 +1,13 @@
 // The program prints the proven outcome of each decided event, old and new, until Ctrl-C.
 //
-//	go run ./examples/follow -genesis HASH genesis.cbor
+//	go run ./examples/follow
 package main
 
 import (
-	"cmp"
 	"context"
 	"flag"
 	"fmt"
 	"log"
-	"os"
 
 	"cybermesh"
 
@@ -18,25 +16,25 @@ import (
 )
 
 func main() {
-	broker := flag.String("broker", "127.0.0.1:9092", "host and port of a Kafka broker")
-	trusted := flag.String("genesis", "", "trusted hash of the genesis")
+	broker := flag.String("broker", "", "host and port of a Kafka broker, instead of those in CYBERMESH_HOME")
 	dev := flag.Bool("dev", false, "use the older Kafka protocol that the broker of cybermesh dev needs")
 	flag.Parse()
-	kafka := []kgo.Opt{kgo.SeedBrokers(*broker)}
-	if *dev {
-		kafka = append(kafka, kgo.MaxVersions(kversion.V2_3_0()))
+	home, err := cybermesh.OpenHome()
+	if err != nil {
+		log.Fatal(err)
 	}
-	log.Fatal(follow(context.Background(), kafka, *trusted, flag.Arg(0)))
+	if *broker != "" {
+		home.Kafka = []kgo.Opt{kgo.SeedBrokers(*broker)}
+	}
+	if *dev {
+		home.Kafka = append(home.Kafka, kgo.MaxVersions(kversion.V2_3_0()))
+	}
+	log.Fatal(follow(context.Background(), home))
 }
 
-func follow(ctx context.Context, kafka []kgo.Opt, trusted, genesisFile string) error {
-	chain, hashErr := cybermesh.ParseHash(trusted)
-	genesis, fileErr := os.ReadFile(genesisFile)
-	if err := cmp.Or(hashErr, fileErr); err != nil {
-		return err
-	}
+func follow(ctx context.Context, home *cybermesh.Home) error {
 	follower, err := cybermesh.Follow(ctx, cybermesh.FollowerConfig{
-		Kafka: kafka, Genesis: genesis, Chain: chain, Topics: []string{"control.events.v1"},
+		Kafka: home.Kafka, Genesis: home.Genesis, Chain: home.Chain, Topics: []string{"control.events.v1"},
 	})
 	if err != nil {
 		return err

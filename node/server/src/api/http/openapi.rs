@@ -44,6 +44,11 @@ pub(super) fn document(mut operations: utoipa::openapi::OpenApi) -> String {
                 response["description"] = "The answer.".into();
             }
         }
+        let parameters =
+            operation.get_mut("parameters").and_then(|list| list.as_array_mut()).into_iter().flatten();
+        for time in parameters.filter(|one| one["name"] == "since" || one["name"] == "until") {
+            time["schema"] = json!({ "type": "string", "description": "RFC 3339, or ms since 1970" });
+        }
         operation["responses"]["default"] = refusal.clone();
     }
     // OpenAPI has no notation for a parameter that may contain slashes, and no integer of this API has a sign.

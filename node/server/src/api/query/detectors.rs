@@ -16,6 +16,8 @@ use crate::chain::ReadError;
 
 /// A list counts the newest 200 verdicts, because each takes a read of its finding.
 const VERDICTS_MAX: u32 = 200;
+/// A page looks for the last event of 20 silent detectors, because each takes a search.
+const SILENT_MAX: usize = 20;
 
 impl Queries {
     pub(in crate::api) async fn list_detectors(
@@ -47,19 +49,27 @@ impl Queries {
         let counts = self
             .count_events(
                 rights,
-                pb::CountEventsRequest { filter: Some(range), by, limit: u32::MAX, step_ms: 0 },
+                pb::CountEventsRequest { filter: Some(range.clone()), by, limit: u32::MAX, step_ms: 0 },
             )
             .await?;
         let has_all_groups = counts.groups.iter().map(|group| group.events).sum::<u64>() == counts.events;
 
         // The state comes last, because a client may need further proofs while the node still has its height.
         let mut list = self.ask(rights, Space::Conduct, &request.tenant, &request).await?;
+        let mut searches = 0..SILENT_MAX;
         for detector in &mut list.detectors {
             let group = counts.groups.iter().find(|group| group.key == detector.id);
             let [confirmed, refuted, false_positives] = VERDICTS
                 .map(|(name, _)| judged.get(&(detector.id.clone(), name.into())).copied().unwrap_or(0));
             let events = group.map(|group| group.events).or(has_all_groups.then_some(0));
-            let last_event_at = group.and_then(|group| group.newest.as_ref()?.time);
+            let mut last_event_at = group.and_then(|group| group.newest.as_ref()?.time);
+            if group.is_none() && range.since.is_some() && !detector.ended && searches.next().is_some() {
+                let filter =
+                    Some(pb::Filter { since: None, producers: vec![detector.id.clone()], ..range.clone() });
+                let last = pb::ListEventsRequest { filter, page_size: 1, ..Default::default() };
+                last_event_at =
+                    self.list_events(rights, last).await?.events.first().and_then(|item| item.time);
+            }
             detector.activity =
                 Some(pb::Activity { events, last_event_at, confirmed, refuted, false_positives });
         }

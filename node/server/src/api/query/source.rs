@@ -25,6 +25,8 @@ use crate::chain::{ReadError, missing_data};
 
 /// An answer that needs more than 5,000 reads, or about 50 ms, begins again in the queue of searches.
 const QUICK_READS_MAX: usize = 5000;
+/// There, it may take 500,000 reads, which cover one tenant at its limits.
+const READS_MAX: usize = 500_000;
 /// A proof takes no further row or list once it has 2 MiB.
 const PROOF_BYTES: usize = 2 * 1024 * 1024;
 /// A proof has no list of more than 5,000 rows, which would hardly fit.
@@ -68,7 +70,7 @@ impl ReadPool {
         };
         match self.run(rights, Cost::Rows, quick).await? {
             Some(answer) => Ok(answer),
-            None => self.run(rights, Cost::Search, move |view| attempt(view, usize::MAX)).await,
+            None => self.run(rights, Cost::Search, move |view| attempt(view, READS_MAX)).await,
         }
     }
 }
@@ -82,8 +84,10 @@ impl Store<'_> {
         if !scope_of(key).is_some_and(|scope| self.version.tree().has_tenant(tenant_of(scope))) {
             return Err(unknown_tenant(key));
         }
-        self.reads_left =
-            self.reads_left.checked_sub(1).ok_or(Refusal::new(Code::ApiFull, "too many reads"))?;
+        self.reads_left = self
+            .reads_left
+            .checked_sub(1)
+            .ok_or(Refusal::new(Code::ApiFull, "too many rows; name a tenant"))?;
         Ok(())
     }
 

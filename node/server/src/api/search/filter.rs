@@ -8,6 +8,7 @@ use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::rows::{KeyRow, Space, decode, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
+use cybermesh_proto::event_type::is_event_type;
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_state::ItemPosition;
 use cybermesh_state::search::{Condition, Query, Table, events};
@@ -155,6 +156,12 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
     if let Some(label) = labels.iter().find(|label| !label.contains('=')) {
         return Err(argument(format!("label: write name=value instead of `{label:.64}`")));
     }
+    if let Some(name) = types.iter().find(|name| !is_event_type(name)) {
+        return Err(argument(format!(
+            "type: write a whole type such as Login.Fail.v1 instead of `{name:.64}`"
+        )));
+    }
+    cybermesh_answers::check_kind(kind)?;
     let mut conditions = Vec::new();
     match (kind.is_empty(), subject.is_empty()) {
         (true, true) => {}

@@ -1,6 +1,7 @@
 //! Fills a spool from true and false streams of records.
 
 use cybermesh_fixtures::bus::Bus;
+use cybermesh_proto::commits::decode_value;
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::encode_canonical;
 use tempfile::TempDir;
@@ -20,7 +21,11 @@ impl Fixture {
     fn new() -> Self {
         let bus = Bus::new(4, 1);
         let records = bus.published.iter().filter(|record| record.topic != "control.epochs.v1");
-        let records: Records = records.map(|record| record.value.clone()).collect();
+        let records =
+            Records::from_iter(records.map(|record| match decode_value::<CommitsRecord>(&record.value) {
+                Ok(commit) => encode_canonical(&commit),
+                Err(_) => record.value.clone(),
+            }));
         let heights = records.chunks(4).rev().map(<[_]>::to_vec).collect();
         Self { topics: Topics::new(&bus.chain.genesis), bus, heights, folder: TempDir::new().unwrap() }
     }

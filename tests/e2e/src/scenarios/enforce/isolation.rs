@@ -131,7 +131,7 @@ async fn check_foreign(agent: &Simulated, node: &Endpoint, foreign: &str) -> Res
         ("Subtree", client.subtree(&subtree, 0).await.err()),
         ("Row", client.row(keys::agent(foreign), 0).await.err()),
         ("Rows", client.rows(keys::whole(subtree), 0).await.err()),
-        ("Block", client.block(0, 0, 100).await.err()),
+        ("GetHeight", client.block(0, 0, 100).await.err()),
         ("AuditLeaves", client.audit_leaves(0, 0).await.err()),
         ("Heights", client.raw().heights(pb::HeightsRequest::default()).await.map_err(refused).err()),
         ("Snapshot", client.raw().snapshot(pb::SnapshotRequest::default()).await.map_err(refused).err()),

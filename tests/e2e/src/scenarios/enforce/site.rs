@@ -223,7 +223,9 @@ impl Site<'_> {
             let answer: Value =
                 serde_json::from_str(&run_cli(site.cluster, &words).await?).map_err(violation)?;
             let agent = &answer["agents"][0];
-            cause = agent["coverage"]["failure"]["reason"].as_str().unwrap_or_default().into();
+            let [output, kind, value, reason] = ["output", "kind", "value", "reason"]
+                .map(|name| agent["coverage"]["failure"][name].as_str().unwrap_or_default());
+            cause = format!("{output}, {kind} {value}: {reason}");
             Ok(agent["path"] == PATH && agent["coverage"]["state"] == state.replace(' ', "_"))
         })
         .await?;

@@ -2,6 +2,7 @@
 //!
 //! **Checks**: each `sh` block succeeds as it stands, where its first line says, and prints the `text` block that
 //! follows it. No file that the owners exchange has a private key. An emptied machine votes again within a minute.
+//! The same cluster then goes through backup and restore.
 //!
 //! **Limits**: `machine.sh` replaces `apt-get` and `systemctl`, so neither the package's scripts nor the unit's
 //! hardening runs.
@@ -23,6 +24,7 @@ use crate::programs::Programs;
 use crate::{Plan, TestError};
 
 const GUIDE: &str = include_str!("../../../../../docs/operating/install.md");
+const BACKUP_GUIDE: &str = include_str!("../../../../../docs/operating/backup.md");
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
 const ADMINISTRATORS: [&str; 3] = ["ann", "bob", "eve"];
 const EMPTIED: &str = "node-4";
@@ -43,7 +45,7 @@ pub async fn run(plan: &Plan, slack: u32) -> Result<(), TestError> {
 }
 
 async fn follow_guide(plan: &Plan, machines: &Machines, folder: &Path, slack: u32) -> Result<(), TestError> {
-    let blocks = blocks();
+    let blocks = blocks(GUIDE);
     let [package, card, administrator, combine, start, status, receipt, backup, restore] = &blocks[..] else {
         return Err(TestError::Violation(format!("the guide has {} blocks of commands", blocks.len())));
     };
@@ -103,7 +105,32 @@ async fn follow_guide(plan: &Plan, machines: &Machines, folder: &Path, slack: u3
             RETURN_MAX,
         )],
         slack,
-    )
+    )?;
+    site.named("node-1")?.run("systemctl start cybermesh")?;
+    site.repeat(status).await?;
+    back_up_and_restore(&mut site)?;
+    site.repeat(status).await
+}
+
+/// Follows `docs/operating/backup.md`, with Eve's computer as the backup machine. The alert needs Prometheus.
+fn back_up_and_restore(site: &mut Site) -> Result<(), TestError> {
+    let blocks = blocks(BACKUP_GUIDE);
+    let [by_hand, register, sign, submit, schedule, _alert, restore] = &blocks[..] else {
+        return Err(TestError::Violation(format!("the guide has {} blocks of commands", blocks.len())));
+    };
+    site.follow(by_hand)?;
+    site.follow(register)?;
+    site.send("ann", "backup.gov", "bob")?;
+    site.follow(sign)?;
+    site.send("bob", "backup.gov", "ann")?;
+    site.follow(submit)?;
+    site.named("ann")?.run(&format!(
+        "cp -R backup backup.recipients ../../eve/files; cp backup.key ../../{EMPTIED}/files"
+    ))?;
+    site.follow(schedule)?;
+    site.named("eve")?
+        .run(&format!("cp /var/lib/cybermesh-backup/*.age ../../{EMPTIED}/files/backup.snapshot.age"))?;
+    site.follow(restore).map(drop)
 }
 
 /// Returns the folder `DIST`, or else packs the scenario's program.
@@ -131,9 +158,9 @@ struct Block<'a> {
     shown: &'a str,
 }
 
-fn blocks() -> Vec<Block<'static>> {
+fn blocks(guide: &'static str) -> Vec<Block<'static>> {
     let mut blocks = Vec::new();
-    for (commands, after) in GUIDE.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```")) {
+    for (commands, after) in guide.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```")) {
         let shown = after.trim_start().strip_prefix("```text\n").and_then(|text| text.lines().next());
         blocks.push(Block { commands, shown: shown.unwrap_or_default() });
     }
@@ -154,7 +181,9 @@ impl Block<'_> {
             "# on each machine" => Ok(NODES.into()),
             "# on each administrator's computer" => Ok(ADMINISTRATORS.into()),
             "# on Ann's computer" => Ok(vec!["ann"]),
-            "# on the emptied machine" => Ok(vec![EMPTIED]),
+            "# on Bob's computer" => Ok(vec!["bob"]),
+            "# on the backup machine" => Ok(vec!["eve"]),
+            "# on the emptied machine" | "# on the node's machine" => Ok(vec![EMPTIED]),
             other => Err(TestError::Violation(format!("`{other}` names no place"))),
         }
     }

@@ -17,17 +17,25 @@ package=/var/lib/package
 PATH=$package/usr/bin:$PATH
 apt-get() {
     [ "$1 $2" = 'install -y' ]
+    [ "$3" != age ] || return 0
     dpkg-deb --extract "$3" $package
-    echo 'cybermesh:x:0:0:::' >>/etc/passwd
-    mkdir /etc/cybermesh /var/lib/cybermesh
+    printf '%s:x:0:0:::\n' cybermesh cybermesh-backup >>/etc/passwd
+    mkdir /etc/cybermesh /var/lib/cybermesh /var/lib/cybermesh-backup
 }
+
+runuser() { "${@:4}"; }
 
 # `systemctl` runs the command of the installed unit, with the unit's environment and no other.
 systemctl() {
     local unit
-    unit=$(find $package -name cybermesh.service)
+    unit=$(find $package -name "${*: -1}.service")
     case "$*" in
-        'enable --now cybermesh')
+        'start cybermesh-backup')
+            # shellcheck disable=SC2046 # a list of words
+            env -i -C / PATH="$PATH" $(sed -n 's/^Environment=//p' "$unit") sh -c "$(sed -n "s|^ExecStart=|$package|p" "$unit")"
+            ;;
+        'enable --now cybermesh-backup.timer') ;;
+        'enable --now cybermesh' | 'start cybermesh')
             # shellcheck disable=SC2046 # lists of words
             env -i -C / $(sed -n 's/^Environment=//p' "$unit") $(sed -n "s|^ExecStart=|$package|p" "$unit") >>"$disk/node.log" 2>&1 &
             service=$!

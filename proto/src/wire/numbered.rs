@@ -1,17 +1,18 @@
-//! Enums that the state encodes as one small number, and that people know by a name.
+//! Enums that are encoded as one small number, and that people know by a name.
 
 /// Declares such an enum. The numbers never change.
+#[macro_export]
 macro_rules! numbered {
     ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $variant:ident = $number:literal $text:literal,)+ }) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
         #[serde(try_from = "u8", into = "u8")]
         #[repr(u8)]
         pub enum $name { $(#[doc = concat!("`", $text, "`.")] $(#[$about])* $variant = $number,)+ }
 
         impl $name {
             /// All values, ascending.
-            pub const ALL: &'static [Self] = &[$(Self::$variant,)+];
+            pub const ALL: [Self; [$($number),+].len()] = [$(Self::$variant,)+];
 
             /// Returns the name in files, tables and JSON.
             #[must_use]
@@ -32,10 +33,9 @@ macro_rules! numbered {
             fn try_from(number: u8) -> Result<Self, Self::Error> {
                 match number {
                     $($number => Ok(Self::$variant),)+
-                    _ => Err("unknown number"),
+                    _ => Err(concat!("unknown ", stringify!($name))),
                 }
             }
         }
     };
 }
-pub(crate) use numbered;

@@ -1,0 +1,24 @@
+# Runs the commands of docs/operating/containers.md with a real engine and the real images.
+name: containers
+
+on:
+  push:
+    branches: [main]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  guide:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: sudo apt-get update && sudo apt-get install -y kcat && sh scripts/tool.sh grpcurl
+      - run: python3 tests/e2e/compose/page.py docs/operating/containers.md >"$RUNNER_TEMP/page"
+      - run: PATH=$HOME/.cache/cybermesh/tools/bin:$PATH bash -ex -o pipefail "$RUNNER_TEMP/page"
+      - if: failure()
+        run: docker compose logs --tail 100

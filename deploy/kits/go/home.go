@@ -1,0 +1,127 @@
+package cybermesh
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/fxamacker/cbor/v2"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// Home is the folder of a client, which `cybermesh dev`, compose and `cybermesh auth register` write.
+type Home struct {
+	// Chain is the trusted genesis hash.
+	Chain   Hash
+	Genesis []byte
+	// Kafka has the brokers. Append your own options.
+	Kafka []kgo.Opt
+
+	nodes                  []string
+	token, tenant, keyFile string
+	client                 *http.Client
+}
+
+// OpenHome reads the folder that the variable CYBERMESH_HOME names.
+func OpenHome() (*Home, error) {
+	folder := os.Getenv("CYBERMESH_HOME")
+	if folder == "" {
+		return nil, errors.New("no client's folder is configured; set CYBERMESH_HOME to the folder of endpoints.json")
+	}
+	var listed struct {
+		Genesis, TLS string
+		Brokers      []string
+		Nodes        []struct{ HTTP string }
+		Producer     struct{ Tenant, Key string }
+	}
+	text, err := os.ReadFile(filepath.Join(folder, "endpoints.json"))
+	if err := cmp.Or(err, json.Unmarshal(text, &listed)); err != nil {
+		return nil, err
+	}
+	chain, hashErr := ParseHash(listed.Genesis)
+	genesis, genesisErr := os.ReadFile(filepath.Join(folder, "genesis.cbor"))
+	token, tokenErr := os.ReadFile(filepath.Join(folder, "client.token"))
+	home, scheme := &Home{
+		Chain: chain, Genesis: genesis, Kafka: []kgo.Opt{kgo.SeedBrokers(listed.Brokers...)},
+		token:  cmp.Or(os.Getenv("CYBERMESH_TOKEN"), strings.TrimSpace(string(token))),
+		tenant: listed.Producer.Tenant, keyFile: filepath.Join(folder, listed.Producer.Key),
+	}, "http://"
+	if listed.TLS != "" {
+		scheme = "https://"
+		home.client, err = tlsClient(filepath.Join(folder, listed.TLS))
+	}
+	for _, node := range listed.Nodes {
+		home.nodes = append(home.nodes, scheme+node.HTTP)
+	}
+	return home, cmp.Or(hashErr, genesisErr, unlessMissing(tokenErr), err)
+}
+
+func tlsClient(folder string) (*http.Client, error) {
+	config := &tls.Config{RootCAs: x509.NewCertPool()}
+	authority, err := os.ReadFile(filepath.Join(folder, "ca.crt"))
+	config.RootCAs.AppendCertsFromPEM(authority)
+	own, ownErr := tls.LoadX509KeyPair(filepath.Join(folder, "tls.crt"), filepath.Join(folder, "tls.key"))
+	if ownErr == nil {
+		config.Certificates = []tls.Certificate{own}
+	}
+	return &http.Client{Transport: &http.Transport{TLSClientConfig: config}}, cmp.Or(err, unlessMissing(ownErr))
+}
+
+func unlessMissing(err error) error {
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
+}
+
+// A gateway and the Python kit with the same key have lower streams, and `cybermesh event sign` has higher ones.
+const homeStream = 1 << 30
+
+// Producer returns the settings of a producer with the folder's key. Only an encrypted key needs the passphrase.
+func (h *Home) Producer(passphrase string) (config ProducerConfig, err error) {
+	if h.tenant == "" {
+		return config, errors.New("the folder has no producer; make one with `cybermesh auth register --signs`")
+	}
+	opened, err := openGenesis(h.Genesis, h.Chain)
+	if err != nil {
+		return config, err
+	}
+	config = ProducerConfig{
+		Kafka: h.Kafka, Topic: "ai.anomalies.v1", Tenant: h.tenant, Stream: homeStream, Journal: h.keyFile + ".journal", Highest: h.highest,
+	}
+	config.Keys, err = OpenKeyFile(h.keyFile, passphrase)
+	return config, cmp.Or(err, cborDecoder.Unmarshal(opened.Network, &config.Network))
+}
+
+// Reader returns a reader of the folder's tenant.
+func (h *Home) Reader(name string) *Reader {
+	return &Reader{Name: name, Tenant: h.tenant, Chain: h.Chain, Nodes: h.nodes, Token: h.token, HTTP: h.client}
+}
+
+func (h *Home) highest(ctx context.Context, kid Hash, stream uint32) (uint64, error) {
+	var row struct {
+		_                                                   struct{} `cbor:",toarray"`
+		Low, Top                                            uint64
+		BeyondSinceMs, Unreported, Above, MarkedFrom, Marks cbor.RawMessage
+	}
+	key := "\x08" + h.tenant + "\x00" + string(binary.BigEndian.AppendUint32(kid[:], stream))
+	err := errors.New("endpoints.json has no node")
+	for _, node := range h.nodes {
+		asked := rows{chain: h.Chain, node: node, token: h.token, client: h.client}
+		if _, err = asked.read(ctx, fmt.Sprintf("stream/%s/%d", kid, stream), h.tenant, key, time.Now(), &row); err == nil {
+			return row.Top, nil
+		}
+	}
+	return 0, fmt.Errorf("the journal is new, and no node proves the stream's highest number: %w", err)
+}

@@ -1,0 +1,136 @@
+package cybermesh
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"time"
+)
+
+// rows reads rows of a recent state from one node, and proves them from the genesis hash.
+type rows struct {
+	chain       Hash
+	node, token string
+	client      *http.Client
+	known       *epochs
+}
+
+// read decodes the row `/v1/state/NAME` if it exists, and returns the time of its state.
+func (r *rows) read(ctx context.Context, name, tenant, key string, now time.Time, row any) (decided time.Time, err error) {
+	ctx, cancel := context.WithTimeout(ctx, nodeWait)
+	defer cancel()
+	if err := r.fetchEpochs(ctx); err != nil {
+		return decided, err
+	}
+	var answer struct {
+		Proof struct {
+			Rows     [1][]byte
+			Decision jsonProof
+		}
+	}
+	body, err := r.get(ctx, "/v1/state/"+name+"?proof=true&tenant="+url.QueryEscape(tenant))
+	if err := cmp.Or(err, json.Unmarshal(body, &answer)); err != nil {
+		return decided, err
+	}
+	d, err := answer.Proof.Decision.prove(r.chain, r.known)
+	if err != nil {
+		return decided, err
+	}
+	proof, err := verifyState(answer.Proof.Rows[0], d)
+	switch decided = time.UnixMicro(int64(d.TimeUs)); {
+	case err != nil:
+	case string(proof.Key) != key:
+		err = refuse("state_proof.form", "the node proves another row")
+	case now.Sub(decided) > readerAgeMax:
+		err = refuse("state_proof.height", "the state is old; check the node, and this machine's clock")
+	case proof.Value != nil:
+		err = decodeCBOR(*proof.Value, 48<<10, row)
+	}
+	return decided, err
+}
+
+func (r *rows) fetchEpochs(ctx context.Context) error {
+	if r.known == nil {
+		body, err := r.get(ctx, "/v1/genesis")
+		opened, invalid := openGenesis(body, r.chain)
+		if err := cmp.Or(err, invalid); err != nil {
+			return err
+		}
+		r.known = newEpochs(opened, r.chain, nil)
+	}
+	for {
+		var page struct {
+			Changes [][]byte `json:"epoch_changes"`
+		}
+		body, err := r.get(ctx, fmt.Sprint("/v1/epoch-changes?from_epoch=", r.known.newest().epoch))
+		if err := cmp.Or(err, json.Unmarshal(body, &page)); err != nil || len(page.Changes) == 0 {
+			return err
+		}
+		for _, encoded := range page.Changes {
+			change, err := decodeEpochChange(encoded)
+			if err == nil {
+				err = r.known.extend(change)
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+}
+
+func (r *rows) get(ctx context.Context, path string) ([]byte, error) {
+	request, err := http.NewRequestWithContext(ctx, "GET", r.node+path, nil)
+	if err != nil {
+		return nil, err
+	}
+	if host := request.URL.Hostname(); r.token != "" {
+		if request.URL.Scheme != "https" && host != "localhost" && !net.ParseIP(host).IsLoopback() {
+			return nil, fmt.Errorf("a token for %s needs https", host)
+		}
+		request.Header.Set("Authorization", "Bearer "+r.token)
+	}
+	client := *cmp.Or(r.client, http.DefaultClient)
+	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	answer, err := client.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer answer.Body.Close()
+	if answer.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("%s answers %s", request.URL, answer.Status)
+	}
+	return io.ReadAll(io.LimitReader(answer.Body, genesisBytesMax))
+}
+
+// A jsonProof is the proof of a decision in an answer of the HTTP API.
+type jsonProof struct {
+	Decision, Certificate, Newer []byte
+	Path                         [][]byte
+}
+
+// prove returns the decision, unless its proof is invalid or rests on retired keys.
+func (j jsonProof) prove(chain Hash, known *epochs) (*decision, error) {
+	d, encoded := new(decision), union{Tag: 1, Content: j.Certificate}
+	if len(j.Newer) > 0 {
+		// The byte 0x83 begins an array of three.
+		encoded = union{Tag: 2, Content: slices.Concat([]byte{0x83}, j.Newer, j.Certificate, canonical(j.Path))}
+	}
+	invalid := decodeCBOR(j.Decision, decisionProofBytesMax, d)
+	proof, err := decodeDecisionProof(encoded, d)
+	if err := cmp.Or(invalid, err, proof.checkHistory(d, chain)); err != nil {
+		return nil, err
+	}
+	if err := known.prove(d, proof); err != nil {
+		return nil, err
+	}
+	if known.hasEnded(proof.Top.Epoch) && !proof.Top.endsEpoch() {
+		return nil, refuse("receipt.epoch_ended", "the certificate rests on retired keys")
+	}
+	return d, nil
+}

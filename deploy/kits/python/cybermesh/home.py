@@ -1,0 +1,75 @@
+"""The folder of a client, which `cybermesh dev`, compose and `cybermesh auth register` write."""
+
+import json
+import os
+import ssl
+import time
+from collections.abc import Generator, Mapping
+from pathlib import Path
+
+from . import cbor
+from .genesis import open_genesis
+from .kafka import SignedProducer, follow
+from .key_file import open_key_file
+from .nodes import BAD_ANSWER, Node, Rows
+from .readers import Reader
+from .records import RecordResult
+from .seqs import Seqs
+
+# A gateway with the same key has lower streams. The Go kit and `cybermesh event sign` have higher ones.
+FIRST_STREAM = 2**29
+STREAMS_SPACE = b"\x08"
+
+
+class Home:
+    """Reads a client's folder, by default that of `CYBERMESH_HOME`. `kafka` has further settings of the Kafka client."""
+
+    def __init__(self, folder: str | None = None, kafka: Mapping[str, object] | None = None):
+        if not (folder := folder or os.environ.get("CYBERMESH_HOME")):
+            raise OSError("no client's folder is configured; set CYBERMESH_HOME to the folder of endpoints.json")
+        self.folder = Path(folder)
+        endpoints = json.loads((self.folder / "endpoints.json").read_bytes())
+        self.chain: bytes = bytes.fromhex(endpoints["genesis"])
+        self.genesis: bytes = (self.folder / "genesis.cbor").read_bytes()
+        self.kafka: dict[str, object] = {"bootstrap.servers": ",".join(endpoints.get("brokers", [])), **(kafka or {})}
+        self.tls: ssl.SSLContext | None = _tls(self.folder / endpoints["tls"]) if "tls" in endpoints else None
+        scheme = "https" if self.tls else "http"
+        self.nodes: list[str] = [f"{scheme}://{node['http']}" for node in endpoints["nodes"] if "http" in node]
+        file = self.folder / "client.token"
+        self.token: str | None = os.environ.get("CYBERMESH_TOKEN") or (file.read_text("utf-8").strip() if file.exists() else None)
+        self._producer, self._rows = endpoints.get("producer"), Rows(self.chain)
+
+    def producer(self, topic: str = "ai.anomalies.v1", passphrase: str | None = None, encrypt_for: str = "") -> SignedProducer:
+        """Returns a producer with the folder's key, which fills in network and tenant. `encrypt_for` names a reader."""
+        if self._producer is None:
+            raise OSError(f"{self.folder} has no producer; make a folder with `cybermesh auth register --signs`")
+        key, tenant = str(self.folder / self._producer["key"]), self._producer["tenant"]
+        genesis, keys = open_genesis(self.genesis, self.chain), open_key_file(key, passphrase)
+        reader = Reader(encrypt_for, tenant, self.chain, self.nodes, self.tls, self.token) if encrypt_for else None
+        defaults, size = {"network": genesis.network, "tenant": tenant}, genesis.limits.event_bytes
+        return SignedProducer(self.kafka, topic, keys, Seqs(key + ".seqs"), self.highest, size, reader, defaults, FIRST_STREAM)
+
+    def follow(self, *topics: str) -> Generator[RecordResult, None, None]:
+        """Yields the result of each record of these topics, old and new, without end."""
+        for records in follow(self.kafka, self.genesis, self.chain, topics):
+            yield from records
+
+    def highest(self, kid: bytes, stream: int) -> int:
+        """Returns the proven highest number in a stream of the folder's tenant."""
+        tenant, failure = self._producer["tenant"], "endpoints.json has no HTTP address"
+        name, key = f"stream/{kid.hex()}/{stream}", STREAMS_SPACE + f"{tenant}\0".encode() + kid + stream.to_bytes(4)
+        for address in self.nodes:
+            try:
+                row, _ = self._rows.read(Node(address, self.tls, self.token), name, tenant, key, time.time())
+                return 0 if row is None else cbor.decode(row)[1]
+            except BAD_ANSWER as error:
+                failure = f"{address}: {error}"
+        raise OSError(f"no node proves the stream's highest number; {failure}")
+
+
+def _tls(folder: Path) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(folder / "ca.crt")
+    if (folder / "tls.crt").exists():
+        context.load_cert_chain(folder / "tls.crt", folder / "tls.key")
+    return context

@@ -1,0 +1,118 @@
+//! The stream that one copy of a client's folder has to itself, so that two signers never share a number.
+//!
+//! The file `KEY.stream` has the stream, its next number, and the file's own inode and time of birth. A copied or restored
+//! file names another file than itself, so its owner draws a new stream. Only a snapshot of the whole file system escapes
+//! that test.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use cybermesh_service::files;
+
+/// Drawn streams lie from 2^31 to below 3 * 2^30: above those of kits and gateways, and below the reserved ones.
+const FIRST_STREAM: u32 = 1 << 31;
+/// The file has four numbers.
+const FILE_BYTES_MAX: u64 = 128;
+
+/// A stream, which other processes wait for while this value lives.
+pub struct OwnStream {
+    path: PathBuf,
+    _lock: File,
+    /// The stream's number.
+    pub stream: u32,
+    /// The lowest number that no event has.
+    pub next_seq: u64,
+}
+
+impl OwnStream {
+    /// Waits for the stream of a key file.
+    pub fn lock(key_file: &Path) -> io::Result<Self> {
+        let lock = File::open(key_file)?;
+        lock.lock()?;
+        let path = key_file.with_added_extension("stream");
+        // A container gets its own copy of an image's file when it opens the file for writing.
+        let stored = match files::open_no_link(&path, File::options().read(true).write(true)) {
+            Ok(file) => read(&file)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(error),
+        };
+        let (stream, next_seq) = stored.unwrap_or((FIRST_STREAM | (getrandom::u32()? >> 2), 1));
+        Ok(Self { path, _lock: lock, stream, next_seq })
+    }
+
+    /// Marks all numbers below `next_seq` as used, on disk, and releases the stream.
+    pub fn save(self) -> io::Result<()> {
+        let temporary = self.path.with_added_extension("new");
+        // Only a crash leaves this file, and the next line reports one that stays.
+        drop(fs::remove_file(&temporary));
+        let mut file = files::open_private(&temporary)?;
+        file.write_all(line(&file, self.stream, self.next_seq)?.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temporary, &self.path)?;
+        files::sync_folder_of(&self.path)
+    }
+}
+
+fn read(file: &File) -> io::Result<Option<(u32, u64)>> {
+    let mut text = String::new();
+    file.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+    let mut words = text.split(' ');
+    let (Some(Ok(stream)), Some(Ok(next_seq))) = (words.next().map(str::parse), words.next().map(str::parse))
+    else {
+        return Ok(None);
+    };
+    let is_own = text == line(file, stream, next_seq)? && file.metadata()?.nlink() == 1;
+    Ok(is_own.then_some((stream, next_seq)))
+}
+
+fn line(file: &File, stream: u32, next_seq: u64) -> io::Result<String> {
+    let about = file.metadata()?;
+    let born = about.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+    Ok(format!("{stream} {next_seq} {} {}\n", about.ino(), born.as_nanos()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn take(key: &Path) -> (u32, u64) {
+        fs::write(key, "").unwrap();
+        let mut own = OwnStream::lock(key).unwrap();
+        let taken = (own.stream, own.next_seq);
+        own.next_seq += 1;
+        own.save().unwrap();
+        taken
+    }
+
+    #[test]
+    fn concurrent_signers_share_the_stream_but_no_number() {
+        let folder = tempfile::tempdir().unwrap();
+        let key = folder.path().join("a");
+        let (stream, _) = take(&key);
+        let taken: BTreeSet<_> = std::thread::scope(|scope| {
+            [(); 16].map(|()| scope.spawn(|| take(&key))).map(|signer| signer.join().unwrap()).into()
+        });
+        assert_eq!(taken, (2..18).map(|seq| (stream, seq)).collect());
+    }
+
+    #[test]
+    fn copied_linked_restored_or_lost_file_gives_a_new_stream() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let mut taken = vec![take(&at("a"))];
+        let backup = fs::read(at("a.stream")).unwrap();
+        fs::copy(at("a.stream"), at("copy.stream")).unwrap();
+        fs::hard_link(at("a.stream"), at("link.stream")).unwrap();
+        taken.extend(["copy", "link", "a"].map(|name| take(&at(name))));
+        fs::write(at("a.stream"), backup).unwrap();
+        taken.push(take(&at("a")));
+        fs::remove_file(at("a.stream")).unwrap();
+        taken.push(take(&at("a")));
+        assert_eq!(BTreeSet::from_iter(&taken).len(), 6, "{taken:?}");
+    }
+}
