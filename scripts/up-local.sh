@@ -22,8 +22,9 @@ begin_chain() {
     chmod 700 "$net"
     rm -rf "$net/new"
     (umask 077 && for file in passphrase admin-passphrase; do head -c 24 /dev/urandom | base64 >"$net/$file"; done)
-    "$program" init --dir "$net/new" --partitions 4 --broker 127.0.0.1:9092 --producer detector --producer sensor \
-        --tenant acme --operator --policy all --policy anomalies \
+    "$program" init --dir "$net/new" --partitions 4 --broker 127.0.0.1:9092 --producer detector:anomalies \
+        --producer sensor:crowdsec,fail2ban,falco,ocsf,sshd,suricata,wazuh,zeek \
+        --tenant acme --operator --policy all \
         --passphrase-file "$net/passphrase" --admin-passphrase-file "$net/admin-passphrase" &&
         mv "$net"/new/* "$net"/ && rmdir "$net/new"
 }

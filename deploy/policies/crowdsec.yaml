@@ -2,15 +2,19 @@
 #
 # Blocks each address or range that CrowdSec would ban. The scenario has counted already, so one event is enough.
 # The policy `defaults` of every chain spares private ranges and public resolvers. Add your own with `never_block`.
+# Only a key in the group `crowdsec` makes rules.
 policy:
   name: crowdsec
   version: 1.0.0
   tenant: "*"
+  # An operator decides about a wider prefix, and about the rules of a key if over a third of its rules were refuted.
+  propose_if: producer.conduct < 6666 || (subject.kind == "cidr" && !subject.value.endsWith("/64"))
   rules:
     - name: ban
       condition: >-
-        event.labels.detector == "crowdsec"
-        && event.labels.ban == "true" && subject.kind in ["ip", "cidr"] && event.labels.home != "true"
+        "crowdsec" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "crowdsec"
+        && event.labels.ban == "true" && event.labels.home != "true"
       action: block
       for: [4h, 1d] # the first and later offences
     - name: no-ban
@@ -25,6 +29,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 4
         labels: {detector: crowdsec, ban: "true"}
+      groups: [crowdsec]
       expect: block
     - name: a simulation is ignored
       event:
@@ -33,6 +38,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 4
         labels: {detector: crowdsec, ban: "false"}
+      groups: [crowdsec]
       expect: ignore
     - name: a user name is ignored
       event:
@@ -41,6 +47,7 @@ policy:
         entity_value: alice
         severity_id: 4
         labels: {detector: crowdsec, ban: "true"}
+      groups: [crowdsec]
       expect: ignore
     - name: a home address is ignored
       event:
@@ -49,4 +56,22 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 4
         labels: {detector: crowdsec, ban: "true", home: "true"}
+      groups: [crowdsec]
       expect: ignore
+    - name: a prefix is only proposed
+      event:
+        type: Ban.Requested.v1
+        entity_kind: cidr
+        entity_value: 203.0.113.0/24
+        severity_id: 4
+        labels: {detector: crowdsec, ban: "true"}
+      groups: [crowdsec]
+      expect: propose
+    - name: a key outside the group makes no rule
+      event:
+        type: Ban.Requested.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 4
+        labels: {detector: crowdsec, ban: "true"}
+      expect: nothing

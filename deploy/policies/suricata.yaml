@@ -2,28 +2,34 @@
 #
 # Blocks the outside address of an alert of the preset `suricata`, if that address is to blame and cannot be forged.
 # The policy `defaults` of every chain spares private ranges and public resolvers. Add your own with `never_block`.
+# Only a key in the group `suricata` makes rules.
 policy:
   name: suricata
   version: 1.0.0
   tenant: "*"
+  max_blocks: 10000 # an attacker cannot forge these addresses
+  # An operator decides about a wider prefix, and about the rules of a key if over a third of its rules were refuted.
+  propose_if: producer.conduct < 6666 || (subject.kind == "cidr" && !subject.value.endsWith("/64"))
   rules:
     - name: priority-1
       condition: >-
-        event.labels.detector == "suricata" && event.severity_id >= 4
+        "suricata" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "suricata" && event.severity_id >= 4
         && event.labels.handshake == "true" && event.labels.role in ["attacker", "malware_server", "server"]
       action: block
       for: [1h, 4h, 1d] # the first, the second and later offences
     # One honest web page can match several such signatures, so the answers of a server do not count here.
     - name: three-signatures
       condition: >-
-        event.labels.detector == "suricata" && event.severity_id == 3
+        "suricata" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "suricata" && event.severity_id == 3
         && event.labels.handshake == "true" && event.labels.role in ["attacker", "malware_server"]
       count: 3
       distinct: event.labels.signature_id
       within: 1h
       action: block
       for: [1h, 4h, 1d]
-    # Without this policy rule, several sensors that see one forged packet would block its address through the score.
+    # Without this clause, several sensors that see one forged packet would block its address through the score.
     - name: unproven
       condition: event.labels.detector == "suricata"
       require: event.labels.handshake == "true" && event.labels.role in ["attacker", "malware_server"]
@@ -36,6 +42,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 4
         labels: {detector: suricata, handshake: "true", role: attacker}
+      groups: [suricata]
       expect: block
     - name: a malware server is blocked
       event:
@@ -44,6 +51,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 4
         labels: {detector: suricata, handshake: "true", role: malware_server}
+      groups: [suricata]
       expect: block
     - name: three signatures of priority 2 block
       repeat: 3
@@ -53,6 +61,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 3
         labels: {detector: suricata, handshake: "true", role: attacker, signature_id: $n}
+      groups: [suricata]
       expect: block
     - name: one signature of priority 2 does not
       repeat: 50
@@ -62,6 +71,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 3
         labels: {detector: suricata, handshake: "true", role: attacker, signature_id: 1}
+      groups: [suricata]
       expect: nothing
     - name: three such signatures in a server's answers are ignored
       repeat: 3
@@ -71,6 +81,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 3
         labels: {detector: suricata, handshake: "true", role: server, signature_id: $n}
+      groups: [suricata]
       expect: ignore
     - name: a packet that can be forged is ignored
       event:
@@ -79,6 +90,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 4
         labels: {detector: suricata, handshake: "false", role: attacker}
+      groups: [suricata]
       expect: ignore
     - name: the receiver of an answer is ignored
       event:
@@ -87,6 +99,7 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 4
         labels: {detector: suricata, handshake: "true", role: bystander}
+      groups: [suricata]
       expect: ignore
     - name: a private address is spared
       event:
@@ -95,6 +108,7 @@ policy:
         entity_value: 192.168.0.7
         severity_id: 4
         labels: {detector: suricata, handshake: "true", role: attacker}
+      groups: [suricata]
       expect: nothing
     - name: a public resolver is spared
       event:
@@ -103,6 +117,7 @@ policy:
         entity_value: 8.8.8.8
         severity_id: 4
         labels: {detector: suricata, handshake: "true", role: attacker}
+      groups: [suricata]
       expect: nothing
     - name: three signatures in packets that can be forged are ignored
       repeat: 3
@@ -112,4 +127,22 @@ policy:
         entity_value: 203.0.113.7
         severity_id: 3
         labels: {detector: suricata, handshake: "false", role: attacker, signature_id: $n}
+      groups: [suricata]
       expect: ignore
+    - name: a prefix is only proposed
+      event:
+        type: Ids.Alert.v1
+        entity_kind: cidr
+        entity_value: 203.0.113.0/24
+        severity_id: 4
+        labels: {detector: suricata, handshake: "true", role: attacker}
+      groups: [suricata]
+      expect: propose
+    - name: a key outside the group makes no rule
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 4
+        labels: {detector: suricata, handshake: "true", role: attacker}
+      expect: nothing

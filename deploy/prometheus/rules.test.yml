@@ -321,3 +321,15 @@ tests:
             exp_annotations: {summary: "the store of persons is full, so events of auth.log lose their payloads", runbook: docs/operating/runbooks.md#personstorefull}
       - {eval_time: 20m, alertname: PersonStoreFull, exp_alerts: []}
       - {eval_time: 31m, alertname: PersonStoreFull, exp_alerts: *unstored}
+  - name: a doubted detector raises a warning until its conduct recovers
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_policy_doubted_keys{node="node-1"}', values: 0x2 1x2 0x2}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: DetectorDoubted, exp_alerts: []}
+      - eval_time: 4m
+        alertname: DetectorDoubted
+        exp_alerts:
+          - exp_labels: {severity: warning, node: node-1}
+            exp_annotations: {summary: "node-1: over a third of a key's rules were refuted, so the ready policies only propose for it; keys: 1", runbook: docs/operating/runbooks.md#detectordoubted}
+      - {eval_time: 7m, alertname: DetectorDoubted, exp_alerts: []}

@@ -249,6 +249,11 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: automatic rules were too wide or beyond max_blocks, and are only proposed; rules in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesheldback}
+      - alert: DetectorDoubted
+        expr: cybermesh_policy_doubted_keys > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: over a third of a key's rules were refuted, so the ready policies only propose for it; keys: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#detectordoubted}
       - alert: QuotaNearlyUsed
         expr: cybermesh_quota_usage_max_percent >= 80
         for: 60s

@@ -8,7 +8,7 @@ use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
-use cybermesh_proto::genesis::{Reach, Role};
+use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
 use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, AgentEvent, Enforcement, Enrolment};
@@ -17,9 +17,8 @@ use cybermesh_proto::wire::{Fixed, List, Text, decode_canonical};
 use cybermesh_proto::{ChainId, Code, Digest, Height, Kid};
 
 use crate::context::{ActionResult, BlockContext, ItemResult};
-use crate::reachability;
-use crate::registry::{self, Candidate};
 use crate::state::State;
+use crate::{reachability, registry};
 
 /// The block in which an event would be executed.
 #[derive(Clone, Copy, Debug)]
@@ -173,9 +172,9 @@ fn candidate(
     subject: &str,
     event_type: &str,
     key_list: KeyList,
-) -> Result<Candidate, ViewError> {
+) -> Result<RegisteredKey, ViewError> {
     let bound = || ViewError::Bound("a name in the registry");
-    Ok(Candidate {
+    Ok(RegisteredKey {
         role: Role::Agent,
         tenant: Text::new(tenant_of(scope.as_str())).ok_or_else(bound)?,
         subject: Text::new(subject).ok_or_else(bound)?,
@@ -183,7 +182,7 @@ fn candidate(
         types: List::from([Text::new(event_type).ok_or_else(bound)?]),
         demand: Demand::AllKeys,
         standing_bp: 0,
-        reach: Reach::default(),
+        reach: Reach::OwnTenant,
         groups: List::default(),
     })
 }

@@ -97,7 +97,7 @@ pub struct Applied {
     pub tree: TreeUpdate,
     /// The transactions, in the order of the block.
     pub items: Vec<DecidedItem>,
-    /// The changes of rules and proposals, in order.
+    /// The changes of rules and pending rules, in order.
     pub changed_rules: Vec<ChangedRule>,
     /// The leaves added to the audit log.
     pub audit_leaves: Vec<Vec<u8>>,

@@ -21,7 +21,7 @@ pub use crate::decoded::{DecodedBatch, DecodedItem};
 use crate::secret::{Purpose, Secret};
 use crate::transaction::{self, Outcome};
 use crate::tree::TreeView;
-use crate::{due, finding, governance, members, outbound, policy_change, reachability, rule, subject_expiry};
+use crate::{due, governance, members, outbound, policy_change, reachability, rule, subject, subject_expiry};
 
 /// The result of the previous block, on which the next block builds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -230,7 +230,7 @@ fn execute_in(
     rule::report_left_out(&mut ctx);
     reachability::expire(&mut ctx)?;
     let evicted = subject_expiry::run(&mut ctx, view)?;
-    finding::publish(&mut ctx);
+    subject::publish(&mut ctx);
     finish(ctx, parent, items, &outcomes, evicted)
 }
 

@@ -13,7 +13,7 @@ use cybermesh_model::history::ChangedRule;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Administrators, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms, keys,
+    Administrators, Conduct, Due, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms, keys,
 };
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{View, ViewError};
@@ -24,7 +24,7 @@ use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::wire::Text;
+use cybermesh_proto::wire::{Blob, Text};
 use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, Protocol, TimeUs};
 use smallvec::SmallVec;
 
@@ -85,6 +85,9 @@ pub(crate) struct EventContext<'e> {
     pub(crate) signed: &'e SignedEvent,
     pub(crate) id: ItemId,
     pub(crate) subject: &'e Subject,
+    pub(crate) producer: &'e Producer,
+    /// The event's own time, but no later than now.
+    pub(crate) at_ms: u64,
 }
 
 /// The state and the pending output of the block being executed.
@@ -194,18 +197,24 @@ impl<'a> BlockContext<'a> {
         Ok(in_force)
     }
 
-    /// Returns the policies of all tenants together. They are cached under the empty name, which no tenant has.
-    pub(crate) fn in_force_anywhere(&mut self) -> Result<Arc<InForce>, ViewError> {
-        if !self.in_force.contains_key("") {
-            let (mut from, below) = keys::whole_space(Space::Policies);
-            let mut rows = Vec::new();
-            while let Some(key) = self.state.first::<Policies>((&from, &below))? {
-                rows.push(self.state.get_or_default(&key)?);
-                from = keys::successor(&key);
-            }
-            self.in_force.insert(String::new(), Arc::new(InForce::new(rows)));
+    /// Returns the track record of a key.
+    pub(crate) fn conduct(&mut self, producer: &Producer) -> Result<Conduct, ViewError> {
+        self.state.get_or_default(&producer.conduct_key)
+    }
+
+    /// Moves the expiry of the row under `key` from one time to another. A new row has no `from_ms`, and a deleted one no `to_ms`.
+    pub(crate) fn move_due(
+        &mut self,
+        key: &[u8],
+        from_ms: Option<u64>,
+        to_ms: Option<u64>,
+    ) -> Result<(), ViewError> {
+        if let Some(at_ms) = from_ms {
+            self.state.delete::<Due>(keys::due(at_ms, key))?;
         }
-        self.in_force("")
+        let Some(at_ms) = to_ms else { return Ok(()) };
+        let due = Due { at_ms, key: Blob::new(key.to_vec()).ok_or(ViewError::Bound("an expiring key"))? };
+        self.state.put(keys::due(at_ms, key), due)
     }
 
     /// Makes [`Self::in_force`] read the rows again.

@@ -2,13 +2,13 @@
 //!
 //! Decoding does not depend on the state. A bundle that the mempool has checked is not decoded again.
 
-use cybermesh_model::score::Few;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Batch, Evidence, Item, LogReport};
 use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ItemId, Refusal, ValidatorIndex};
+use smallvec::SmallVec;
 
 /// A batch whose items are decoded.
 pub struct DecodedBatch {
@@ -24,7 +24,7 @@ pub struct DecodedItem {
     pub(crate) id: ItemId,
     pub(crate) content: Content,
     /// The subject of each event.
-    subjects: Few<Option<Subject>>,
+    subjects: SmallVec<[Option<Subject>; 1]>,
 }
 
 pub(crate) enum Content {

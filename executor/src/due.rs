@@ -1,11 +1,12 @@
-//! Ends the rules and proposals whose time is over, and renews the rules of scores that still qualify.
+//! Deletes the rules, pending rules, markers and budgets whose time is over.
 
-use cybermesh_model::history::{self, ChangeKind};
-use cybermesh_model::rows::{Due, Origin, Proposal, RuleRow, Space, keys};
+use cybermesh_model::history::{ChangeKind, ChangedRule};
+use cybermesh_model::rows::{Budget, Due, PendingRule, RuleRow, Space, keys};
 use cybermesh_model::view::ViewError;
+use cybermesh_proto::message::pb::control::v1::RuleEnding;
 
 use crate::context::BlockContext;
-use crate::{finding, proposal, rule};
+use crate::{command, pending, rule};
 
 /// Handles the due entries after `ctx.settled_ms`, oldest first.
 pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
@@ -21,20 +22,30 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
         let due = ctx.state.get_required::<Due>(&key)?.clone();
         // More entries may be due in the same millisecond.
         ctx.settled_ms = due.at_ms.saturating_sub(1);
-        let about = due.rule.as_slice();
-        if Space::of(about) == Some(Space::Proposals) {
-            let found = ctx.state.get_required::<Proposal>(about)?.clone();
-            history::note_proposal(&mut ctx.changed_rules, ChangeKind::Expired, &found, None);
-            proposal::end(ctx, &found)?;
-            continue;
-        }
-        let row = ctx.state.get_required::<RuleRow>(about)?.clone();
-        match row.origin {
-            Origin::Score => finding::renew(ctx, &row)?,
-            Origin::Requested | Origin::Policy => rule::expire(ctx, &row)?,
-        }
+        ctx.state.delete::<Due>(key)?;
+        expire(ctx, due.key.as_slice())?;
     }
     Ok(())
+}
+
+fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
+    match Space::of(key) {
+        Some(Space::Markers) => command::expire(ctx, key),
+        Some(Space::Budgets) => ctx.state.delete::<Budget>(key.to_vec()),
+        Some(Space::Pending) => {
+            let found = ctx.state.get_required::<PendingRule>(key)?.clone();
+            ctx.changed_rules.push(ChangedRule::new(ChangeKind::Expired, &found.rule, Some(found.held)));
+            pending::delete(ctx, &found.rule)
+        }
+        // The scenario `all-halt` plants a fault by changing this text in a copy of a debug build.
+        _ if cfg!(debug_assertions) && std::hint::black_box("planted expiry fault: 0").ends_with('1') => {
+            Err(ViewError::Bound("a planted fault"))
+        }
+        _ => {
+            let row = ctx.state.get_required::<RuleRow>(key)?.clone();
+            rule::end(ctx, &row, RuleEnding::Expired)
+        }
+    }
 }
 
 /// Returns the time of the earliest entry, in ms.

@@ -5,8 +5,7 @@
 
 use cybermesh_model::chain::Topic;
 use cybermesh_model::history::{self, Person};
-use cybermesh_model::rows::{Conduct, Key, KeyListRow, KeyRow, RuleAction, Space, Terms, keys};
-use cybermesh_model::score::ReviewStatus;
+use cybermesh_model::rows::{Key, KeyListRow, KeyRow, RuleAction, Space, Terms, keys};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{is_evidence, is_exempt, is_reserved};
@@ -17,18 +16,17 @@ use cybermesh_proto::{Class, Code};
 
 use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer};
 use crate::decoded::DecodedEvent;
-use crate::policy_effect::Judgement;
 use crate::request::{self, Request};
+use crate::verdict::Verdict;
 use crate::window::{self, SeqClaim};
-use crate::{agent, finding, policy_effect};
+use crate::{agent, command, policy_effect, verdict};
 
 /// The kind of effect that an event type has.
 enum EventKind {
     Finding,
     Evidence,
-    Verdict(ReviewStatus),
+    Verdict(Verdict),
     Request(Request),
-    Unknown,
 }
 
 /// The facts about a key that hold for all events of a bundle. No event changes them.
@@ -108,7 +106,7 @@ pub(crate) fn apply(
     let (code, denial) = apply_effect(ctx, decoded, producer)?;
     if !is_exempt(&signed.event().r#type) {
         let facts = producer.facts(signed, decoded.subject);
-        let bytes = || charged_bytes(signed, matches!(code, Code::EventApplied | Code::EventAppliedLate));
+        let bytes = || charged_bytes(signed, code.is_applied());
         policy_effect::charge(ctx, producer.tenant.as_str(), &facts, producer.kid, bytes)?;
     }
     if let Some(message) = denial {
@@ -121,7 +119,7 @@ pub(crate) fn apply(
 /// bundle, so their event pays for that copy instead of its share.
 #[must_use]
 pub fn charged_bytes(signed: &SignedEvent, is_applied: bool) -> u64 {
-    if is_applied && matches!(kind_of(&signed.event().r#type), EventKind::Finding) {
+    if is_applied && matches!(kind_of(&signed.event().r#type), Some(EventKind::Finding)) {
         signed.charged_bytes()
     } else {
         signed.encode().len() as u64
@@ -159,52 +157,37 @@ pub(crate) fn apply_effect(
     if event.created_at_ms > ctx.now_ms.saturating_add(ctx.parameters.ahead_ms) {
         return Ok((Code::EventDatedAhead, None));
     }
-    let kind = kind_of(&event.r#type);
-    if matches!(kind, EventKind::Unknown) {
-        return Ok((Code::EventTypeReserved, None));
-    }
+    let Some(kind) = kind_of(&event.r#type) else { return Ok((Code::EventTypeReserved, None)) };
     let Some(subject) = decoded.subject else { return Ok((Code::EventSubject, None)) };
-    let input = EventContext { signed: decoded.signed, id: decoded.signed.id(), subject };
+    let at_ms = event.created_at_ms.min(ctx.now_ms);
+    let age_ms = ctx.now_ms.saturating_sub(at_ms);
+    let input = EventContext { signed: decoded.signed, id: decoded.signed.id(), subject, producer, at_ms };
+
     let first_change = ctx.changed_rules.len();
-    let person = || Person { owner: producer.owner.clone(), event: input.id };
     let code = match kind {
-        EventKind::Finding | EventKind::Evidence => {
-            let is_finding = matches!(kind, EventKind::Finding);
-            let conduct: Conduct = ctx.state.get_or_default(&producer.conduct_key)?;
-            let is_trusted = conduct.quarantined == 0 && producer.standing_bp > 0;
-            let is_counted = is_finding && is_trusted && subject.kind().takes_rules();
-            match policy_effect::judge(ctx, &input, producer, is_counted)? {
-                Judgement::Denied(message) => return Ok((Code::PolicyDenied, Some(message))),
-                Judgement::Passed if is_finding => finding::apply(ctx, &input, producer, conduct)?,
-                Judgement::Ignored if is_finding => Code::EventApplied,
-                Judgement::Passed | Judgement::Ignored => {
-                    ctx.records.push(PendingRecord::Item { topic: Topic::Evidence, index: ctx.index });
-                    Code::EventApplied
-                }
-            }
-        }
-        EventKind::Verdict(verdict) => {
-            let code = finding::apply_verdict(ctx, &input, producer, verdict)?;
-            history::attribute(
-                &mut ctx.changed_rules,
-                first_change,
-                &person(),
-                Some(producer.tenant.as_str()),
-            );
-            code
-        }
-        EventKind::Request(request) => {
-            let code = request::apply(ctx, &input, producer, request)?;
-            history::attribute(&mut ctx.changed_rules, first_change, &person(), None);
-            code
-        }
-        EventKind::Unknown => Code::EventTypeReserved,
+        EventKind::Finding | EventKind::Evidence => match policy_effect::judge(ctx, &input)? {
+            Some(message) => return Ok((Code::PolicyDenied, Some(message))),
+            None => Code::EventApplied,
+        },
+        _ if age_ms > ctx.parameters.max_age_ms.min(command::AGE_MS_MAX) => Code::CommandExpired,
+        EventKind::Verdict(verdict) => verdict::apply(ctx, &input, verdict)?,
+        EventKind::Request(request) => request::apply(ctx, &input, request)?,
     };
+    match kind {
+        EventKind::Finding => {}
+        EventKind::Evidence => {
+            ctx.records.push(PendingRecord::Item { topic: Topic::Evidence, index: ctx.index })
+        }
+        EventKind::Verdict(_) | EventKind::Request(_) => {
+            let person = Person { owner: producer.owner.clone(), event: input.id };
+            history::attribute(&mut ctx.changed_rules, first_change, &person);
+        }
+    }
+
     if planted(Fault::ReducerPanics) && event.r#type == "Planted.Panic.v1" {
         planted_panic();
     }
-    let age_max_ms = ctx.parameters.max_age_ms.min(ctx.protocol.late_after_ms_max);
-    let late = ctx.now_ms.saturating_sub(event.created_at_ms) > age_max_ms;
+    let late = age_ms > ctx.parameters.max_age_ms.min(ctx.protocol.late_after_ms_max);
     Ok((if code == Code::EventApplied && late { Code::EventAppliedLate } else { code }, None))
 }
 
@@ -220,28 +203,28 @@ fn has_all_signatures(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Resul
     Ok(key_list.0.keys().iter().all(|key| has(key.algorithm)))
 }
 
-fn kind_of(event_type: &str) -> EventKind {
-    match event_type {
-        "Verdict.Confirm.v1" => EventKind::Verdict(ReviewStatus::Confirmed),
-        "Verdict.Refute.v1" => EventKind::Verdict(ReviewStatus::Refuted),
-        "Verdict.FalsePositive.v1" => EventKind::Verdict(ReviewStatus::FalsePositive),
+fn kind_of(event_type: &str) -> Option<EventKind> {
+    Some(match event_type {
+        "Verdict.Confirm.v1" => EventKind::Verdict(Verdict::Confirm),
+        "Verdict.Refute.v1" => EventKind::Verdict(Verdict::Refute),
+        "Verdict.FalsePositive.v1" => EventKind::Verdict(Verdict::FalsePositive),
         "Rule.Deny.v1" => EventKind::Request(Request::Make(RuleAction::Deny)),
         "Rule.Allow.v1" => EventKind::Request(Request::Make(RuleAction::Allow)),
         "Rule.Quarantine.v1" => EventKind::Request(Request::Make(RuleAction::Quarantine)),
         "Rule.Suspend.v1" => EventKind::Request(Request::Make(RuleAction::Suspend)),
         "Rule.Approve.v1" => EventKind::Request(Request::Approve),
         "Rule.Lift.v1" => EventKind::Request(Request::Lift),
-        other if is_reserved(other) || Role::of_event(other) == Role::Agent => EventKind::Unknown,
+        other if is_reserved(other) || Role::of_event(other) == Role::Agent => return None,
         other if is_evidence(other) => EventKind::Evidence,
         _ => EventKind::Finding,
-    }
+    })
 }
 
 /// Returns the topics that get a record for this outcome. Duplicates and non-final outcomes get no record.
 pub(crate) fn topics(code: Code) -> &'static [Topic] {
     match code {
         Code::EventSeqUsed => &[],
-        Code::EventApplied | Code::EventAppliedLate => &[Topic::Events],
+        code if code.is_applied() => &[Topic::Events],
         // The dead letter has been queued with its message.
         Code::PolicyDenied => &[Topic::Events],
         code if code.class() == Class::Final => &[Topic::Events, Topic::Dlq],

@@ -12,16 +12,15 @@ use cybermesh_model::rows::{
 use cybermesh_model::view::{EmptyView, Row, ViewError, Writes};
 use cybermesh_proto::Height;
 use cybermesh_proto::access::all_tenants;
-use cybermesh_proto::genesis::{Genesis, RegisteredKey, TrustedGenesis};
+use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::wire::{List, encode_canonical};
 use thiserror::Error;
 
 use crate::block::Parent;
-use crate::registry::{self, Candidate};
 use crate::secret::Secret;
 use crate::state::State;
 use crate::tree::{Tree, TreeUpdate};
-use crate::{access, policy_change};
+use crate::{access, policy_change, registry};
 
 /// An error in building the genesis state.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -80,16 +79,16 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
     let row = EpochRow { root: first, set: genesis.validators.clone(), protocol: genesis.protocol_version };
     state.put(keys::epoch(cybermesh_proto::Epoch::ZERO), row)?;
     for key in genesis.registry.iter() {
-        registry::put(&mut state, first, candidate(key))?;
+        registry::put(&mut state, first, key.clone())?;
     }
     access::put_first(&mut state, &genesis.principals)?;
-    policy_change::put_first(&mut state)?;
+    policy_change::put_first(&mut state, &genesis.protected)?;
     Ok(state.writes(1).0)
 }
 
 /// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
 /// number that the executor reads.
-const UNCHANGED: [Space; 27] = [
+const UNCHANGED: [Space; 29] = [
     Space::Parameters,
     Space::KeyLists,
     Space::Conduct,
@@ -114,9 +113,11 @@ const UNCHANGED: [Space; 27] = [
     Space::Revisions,
     Space::Activity,
     Space::Usage,
-    Space::Proposals,
+    Space::Pending,
     Space::Review,
     Space::Readers,
+    Space::Markers,
+    Space::Budgets,
 ];
 
 /// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`
@@ -146,18 +147,4 @@ fn rebase(row: KeyRow, height: Height) -> KeyRow {
     let terms = List::truncated(terms);
     let end = row.end.map(|end| Height::new(end.get().saturating_sub(height.get())));
     KeyRow { terms, end, ..row }
-}
-
-fn candidate(key: &RegisteredKey) -> Candidate {
-    Candidate {
-        role: key.role,
-        tenant: key.tenant.clone(),
-        subject: key.subject.clone(),
-        key_list: key.key_list.clone(),
-        types: key.types.clone(),
-        demand: key.demand,
-        standing_bp: key.standing_bp,
-        reach: key.reach,
-        groups: List::default(),
-    }
 }

@@ -4,11 +4,11 @@
 //! `docs/reference/governance.md`.
 
 use cybermesh_model::policy::Policy;
-use cybermesh_model::rows::{KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
+use cybermesh_model::rows::{Conduct, KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::audit::{AuditEntry, GovernanceChange};
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::genesis::{Reach, Role};
+use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
 use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1 as pb;
@@ -17,8 +17,7 @@ use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Kid};
 
 use crate::context::{ActionResult, BlockContext, ItemResult};
-use crate::registry::{self, Candidate};
-use crate::{access, agent, members, policy_change, reader};
+use crate::{access, agent, members, policy_change, reader, registry};
 
 /// Applies a transaction.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> ItemResult {
@@ -85,6 +84,7 @@ fn apply_action(
     Ok(match &transaction.action {
         Some(Action::RegisterKey(key)) => ("register_key", register(ctx, key)?),
         Some(Action::RenewKey(key)) => ("renew_key", renew(ctx, key)?),
+        Some(Action::RevokeKey(key)) if key.stolen => ("revoke_stolen_key", revoke_stolen(ctx, &key.kid)?),
         Some(Action::RevokeKey(key)) => ("revoke_key", end(ctx, &key.kid, 0)?),
         Some(Action::AmendKey(key)) => ("amend_key", amend(ctx, key)?),
         Some(Action::ChangeValidators(change)) => {
@@ -148,11 +148,11 @@ fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {
         return Ok(Some(Code::GovernanceKeyUnsound));
     };
     let demand = demand(key.ed25519_only);
-    let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
+    let reach = Reach::of(key.all_tenants);
     let standing_bp = u16::try_from(key.standing_bp).unwrap_or(u16::MAX);
     registry::register(
         ctx,
-        Candidate { role, tenant, subject, key_list, types, demand, standing_bp, reach, groups },
+        RegisteredKey { role, tenant, subject, key_list, types, demand, standing_bp, reach, groups },
     )
 }
 
@@ -167,7 +167,7 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
     };
     let Some(terms) = old.terms.last().cloned() else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let new = key_list.kid();
-    let candidate = Candidate {
+    let candidate = RegisteredKey {
         role: old.role,
         tenant: old.tenant.clone(),
         subject: old.subject,
@@ -195,6 +195,18 @@ fn end(ctx: &mut BlockContext<'_>, key: &[u8], after: u64) -> ActionResult {
     Ok(None)
 }
 
+/// Ends a key, even after its renewal, and lets the review lift its rules.
+fn revoke_stolen(ctx: &mut BlockContext<'_>, key: &[u8]) -> ActionResult {
+    let key = keys::key_of(Space::Keys, &[key]);
+    let Some(row) = ctx.state.get::<KeyRow>(&key)?.cloned() else {
+        return Ok(Some(Code::GovernanceKeyUnknown));
+    };
+    let end = row.end.map_or(ctx.height, |before| before.min(ctx.height));
+    ctx.state.put(key, KeyRow { end: Some(end), stolen: true, ..row })?;
+    policy_change::review_from(ctx, keys::whole_space(Space::Rules).0)?;
+    Ok(None)
+}
+
 fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
     let Some(kid) = kid(&key.kid) else { return Ok(Some(Code::GovernanceKeyUnknown)) };
     let Some(mut row) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
@@ -214,7 +226,7 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
         types,
         demand: demand(key.ed25519_only),
         standing_bp: u16::try_from(key.standing_bp).unwrap_or(u16::MAX),
-        reach: Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants },
+        reach: Reach::of(key.all_tenants),
         groups,
     };
     // A batch is verified at an older registry height, so old terms stay while a batch can refer to them.
@@ -226,6 +238,12 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
     terms.push(new);
     let Some(terms) = List::new(terms) else { return Ok(Some(Code::GovernanceTooOften)) };
     row.terms = terms;
+    // Administrators can thus trust a repaired detector again, or undo the verdicts of a stolen key.
+    let conduct = keys::conduct(ProducerId { tenant: row.tenant.as_str(), kid });
+    if ctx.state.get::<Conduct>(&conduct)?.is_some() {
+        ctx.state.update(&conduct, |conduct: &mut Conduct| conduct.refuted.0.clear())?;
+    }
+
     ctx.state.put(keys::by_kid(Space::Keys, &kid), row)?;
     Ok(None)
 }

@@ -58,9 +58,11 @@
 //! |---|---|
 //! | [`block`], `decoded`, `context`, `parallel`, [`applied`] | the entry point, with its input, working state, threads and result |
 //! | `transaction`, `event`, [`window`], `marks` | the outcome of each transaction, the checks of an event, and replay protection |
-//! | `finding`, `subject_expiry` | findings, verdicts and scores, and the expiry of subjects |
-//! | `rule`, `request`, `proposal`, `due` | rules, operators' requests, proposed rules and the limits of automatic ones, expiry |
-//! | `policy_effect`, `policy_change`, [`replay`] | policies and quotas for one event, their change, and trials in memory |
+//! | `policy_effect`, `counting`, `budget` | the policies for one event: matches and quotas, counters, and the limits of automatic rules |
+//! | `subject`, `subject_expiry` | the rows of subjects with their scores, and their expiry |
+//! | `command`, `request`, `verdict` | the order of commands, operators' requests and analysts' verdicts |
+//! | `rule`, `pending`, `room`, `due` | rules and pending rules, their numbers, and expiry |
+//! | `policy_change`, [`replay`] | the change of a policy with its review, and trials in memory |
 //! | `governance`, [`registry`], `members`, `access`, `reader` | changes of keys, administrators, validators, rights and readers |
 //! | [`agent`], [`reachability`] | tickets and agents, and their silence |
 //! | `redrive` | retries of rejected events |
@@ -88,11 +90,13 @@ mod access;
 pub mod agent;
 pub mod applied;
 pub mod block;
+mod budget;
+mod command;
 mod context;
+mod counting;
 mod decoded;
 mod due;
 mod event;
-mod finding;
 pub mod genesis;
 mod governance;
 pub mod log_report;
@@ -101,21 +105,24 @@ mod members;
 pub mod memory;
 pub mod outbound;
 pub mod parallel;
+mod pending;
 mod policy_change;
 mod policy_effect;
-mod proposal;
 pub mod reachability;
 mod reader;
 mod redrive;
 pub mod registry;
 pub mod replay;
 mod request;
+mod room;
 mod rule;
 pub mod secret;
 mod state;
+mod subject;
 mod subject_expiry;
 mod transaction;
 pub mod tree;
+mod verdict;
 pub mod window;
 
 pub use context::{administrators_at, is_executing_item};

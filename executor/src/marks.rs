@@ -4,7 +4,7 @@
 //! numbers. Any event with an older used number counts as a duplicate, so that rereading a topic from its
 //! start does not flood the dead letters. See `docs/reference/effects.md`, section 3.
 
-use cybermesh_model::rows::{GROUP_SEQS, Marks, ProducerId, Stream, USERS_MAX, keys, read};
+use cybermesh_model::rows::{Marks, ProducerId, Stream, USERS_MAX, keys, read};
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::List;
@@ -23,17 +23,6 @@ pub(crate) struct StreamMarks<'s> {
     pub(crate) stream: &'s mut Stream,
 }
 
-/// Splits a sequence number into its group and its offset in the group.
-fn split(seq: u64) -> (u64, usize) {
-    let offset = seq.saturating_sub(1);
-    (offset / GROUP_SEQS, usize::try_from(offset % GROUP_SEQS).unwrap_or_default())
-}
-
-/// Returns the first four bytes of an event id.
-fn mark(event: ItemId) -> u32 {
-    event.0.as_bytes().first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
-}
-
 /// Returns whether a stored mark names `event` as the event that consumed `seq`.
 pub fn is_used_by(
     view: &dyn View,
@@ -46,14 +35,14 @@ pub fn is_used_by(
     if seq > row.top {
         return Ok(false);
     }
-    let (group, offset) = split(seq);
-    let marks = if group == split(row.top).0 {
+    let (group, offset) = Marks::place(seq);
+    let marks = if group == Marks::place(row.top).0 {
         row.newest
     } else {
         read(view, &keys::marks(producer, stream, group))?.unwrap_or_default()
     };
     // An unused number has the mark 0.
-    Ok(mark(event) != 0 && marks.users.get(offset) == Some(&mark(event)))
+    Ok(Marks::of(event) != 0 && marks.users.get(offset) == Some(&Marks::of(event)))
 }
 
 impl StreamMarks<'_> {
@@ -66,8 +55,8 @@ impl StreamMarks<'_> {
         seq: u64,
         event: ItemId,
     ) -> Result<(), ViewError> {
-        let (group, offset) = split(seq);
-        let newest = split(top).0;
+        let (group, offset) = Marks::place(seq);
+        let newest = Marks::place(top).0;
         if group > newest {
             let full = std::mem::take(&mut self.stream.newest);
             if full != Marks::default() {
@@ -85,7 +74,7 @@ impl StreamMarks<'_> {
             users.resize(offset.saturating_add(1), 0);
         }
         if let Some(user) = users.get_mut(offset) {
-            *user = mark(event);
+            *user = Marks::of(event);
         }
         marks.users = List::new(users).ok_or(ViewError::Bound("a group's marks"))?;
         self.write(ctx, group, marks)
@@ -99,8 +88,8 @@ impl StreamMarks<'_> {
         seq: u64,
         event: ItemId,
     ) -> Result<bool, ViewError> {
-        let (group, offset) = split(seq);
-        let mark = mark(event);
+        let (group, offset) = Marks::place(seq);
+        let mark = Marks::of(event);
         let Some(mut marks) = self.read(ctx, group)? else { return Ok(false) };
         if marks.users.get(offset) == Some(&mark) || marks.others.contains(&mark) {
             return Ok(false);
@@ -116,7 +105,7 @@ impl StreamMarks<'_> {
 
     /// Returns the marks of a group, or `None` if the group is too old.
     fn read(&self, ctx: &mut BlockContext<'_>, group: u64) -> Result<Option<Marks>, ViewError> {
-        let newest = split(self.stream.top).0;
+        let newest = Marks::place(self.stream.top).0;
         if group >= newest {
             return Ok(Some(self.stream.newest.clone()));
         }
@@ -127,7 +116,7 @@ impl StreamMarks<'_> {
     }
 
     fn write(&mut self, ctx: &mut BlockContext<'_>, group: u64, marks: Marks) -> Result<(), ViewError> {
-        if group >= split(self.stream.top).0 {
+        if group >= Marks::place(self.stream.top).0 {
             self.stream.newest = marks;
             return Ok(());
         }
@@ -142,7 +131,12 @@ impl StreamMarks<'_> {
             if self.stream.marked_from >= end {
                 break;
             }
-            let oldest = ctx.state.first::<Marks>((&key(self.stream.marked_from), &key(end)))?;
+            // A stream without gaps needs no search, which costs the store several times as much as a read.
+            let next = key(self.stream.marked_from);
+            let oldest = match ctx.state.get::<Marks>(&next)? {
+                Some(_) => Some(next),
+                None => ctx.state.first::<Marks>((&next, &key(end)))?,
+            };
             let number =
                 oldest.as_ref().and_then(|key| key.last_chunk()).map(|last| u64::from_be_bytes(*last));
             self.stream.marked_from = number.map_or(end, |number| number.saturating_add(1));

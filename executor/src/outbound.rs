@@ -7,7 +7,7 @@
 use cybermesh_model::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{AgentRow, Heads, Logs, RuleRow, Space, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::audit::{AuditLeaf, Reachability};
@@ -78,7 +78,7 @@ impl OutboundRow {
 
 /// Returns whether a row's leaf has the field `event`.
 fn has_event(row: &OutboundRow, code: Code) -> bool {
-    row.topic == Topic::Events as u16 && is_applied(code)
+    row.topic == Topic::Events as u16 && code.is_applied()
 }
 
 /// Builds leaves about events. Each leaf reuses the buffers of the previous one.
@@ -143,13 +143,13 @@ fn fill_event_record(record: &mut pb::EventRecord, decoded: DecodedEvent<'_>, co
     signed.nonce().as_slice().clone_into(&mut record.nonce);
     (record.outcome, record.decided_at_ms) = (code.number().into(), at_ms);
     match subject {
-        Some(Subject { kind, value }) if is_applied(code) => {
+        Some(Subject { kind, value }) if code.is_applied() => {
             fill_subject(&mut record.subject, kind.as_str(), value.as_str());
         }
         _ => record.subject = None,
     }
     let event = signed.event();
-    let mark = signed.migrated().filter(|_| is_applied(code));
+    let mark = signed.migrated().filter(|_| code.is_applied());
     record.migration = mark.map(|_| pb::Migration {
         schema_version: event.schema_version,
         labels: event.labels.clone(),
@@ -162,10 +162,6 @@ fn fill_subject(field: &mut Option<pb::Subject>, kind: &str, value: &str) {
     let subject = field.get_or_insert_default();
     kind.clone_into(&mut subject.kind);
     value.clone_into(&mut subject.value);
-}
-
-fn is_applied(code: Code) -> bool {
-    matches!(code, Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied)
 }
 
 fn key(tenant: &str, entity: &str) -> RecordKey {
@@ -195,9 +191,9 @@ pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8],
 }
 
 /// Queues the record of a created or lifted rule.
-pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Option<&str>) {
-    let reason = String::from_utf8_lossy(row.reason.as_slice()).into_owned();
-    let record = pb::PolicyRule {
+pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, ending: pb::RuleEnding) {
+    let lifted = ending != pb::RuleEnding::Unspecified;
+    let record = pb::RuleRecord {
         subject: Some(pb::Subject {
             kind: row.subject.kind.as_str().into(),
             value: row.subject.value.as_str().into(),
@@ -205,14 +201,16 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, lifted: Optio
         action: u8::from(row.action).into(),
         scope: row.scope.as_str().into(),
         origin: u8::from(row.origin).into(),
-        lifted: lifted.is_some(),
+        lifted,
+        ending: ending.into(),
         priority: row.priority.into(),
         made_at_ms: row.made_ms,
         expires_at_ms: row.expires_ms,
-        reason: lifted.map_or(reason, str::to_owned),
+        reason: String::from_utf8_lossy(row.reason.as_slice()).into_owned(),
+        cause: row.cause.as_ref().map(Into::into),
         rests_on: row.rests_on.iter().map(|event| event.0.as_bytes().to_vec()).collect(),
         row_key: row.key(),
-        row_value: if lifted.is_some() { DELETED.to_vec() } else { encode_canonical(row) },
+        row_value: if lifted { DELETED.to_vec() } else { encode_canonical(row) },
         nonce: ctx.record_nonce(),
     };
     let key = key(row.scope.as_str(), row.subject.value.as_str());
@@ -245,17 +243,16 @@ pub(crate) fn emit_agent(ctx: &mut BlockContext<'_>, agent: &AgentRow, from: Rea
 pub(crate) fn reputation_record(
     message: &mut pb::Reputation,
     row_key: &[u8],
-    row: &ScoreRow,
+    row: &SubjectRow,
     parameters: &Parameters,
     nonce: &[u8],
 ) -> Option<PendingRecord> {
     let [scope, kind, value] = keys::parts_of_score(row_key)?;
-    let peaks = row.peaks(row.published.at_ms, parameters.half_life_ms);
+    let score = row.score(row.published.at_ms, parameters);
     fill_subject(&mut message.subject, kind, value);
-    message.score_bp = peaks.score().into();
+    message.score_bp = score.bp.into();
     message.at_ms = row.published.at_ms;
-    message.corroboration = peaks.support(parameters.corroboration_floor).points;
-    message.contributions = u32::try_from(row.contributions.len()).unwrap_or(u32::MAX);
+    message.producers = score.producers.into();
     message.half_life_ms = parameters.half_life_ms;
     message.fading_bp.clear();
     message.fading_bp.extend(row.published.scores.iter().skip(1).map(|score| u32::from(*score)));

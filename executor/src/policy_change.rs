@@ -2,23 +2,42 @@
 //!
 //! A transaction names the revision that its signers have seen, so a delayed transaction cannot undo a later change.
 
-use cybermesh_model::policy::Policy;
+use cybermesh_model::policy::{Policy, PolicyId};
 use cybermesh_model::rows::{
-    Held, Key, Mode, Origin, Policies, Proposal, Review, Revision, RuleRow, Space, keys,
+    Held, Key, Mode, Origin, PendingRule, Policies, Review, Revision, RuleRow, Space, keys,
 };
+use cybermesh_model::subject::Subject;
 use cybermesh_model::view::ViewError;
-use cybermesh_proto::message::pb::control::v1 as pb;
-use cybermesh_proto::wire::{Blob, decode_canonical};
+use cybermesh_proto::access::all_tenants;
+use cybermesh_proto::genesis::Protected;
+use cybermesh_proto::message::pb::control::v1::{self as pb, RuleEnding};
+use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::wire::{Blob, Text, decode_canonical};
 use cybermesh_proto::{Code, ItemId};
 
 use crate::context::{ActionResult, BlockContext};
+use crate::pending::Standing;
 use crate::state::State;
-use crate::{proposal, registry, rule};
+use crate::{registry, verdict};
 
-/// Writes the policy of height 0.
-pub(crate) fn put_first(state: &mut State<'_>) -> Result<(), ViewError> {
-    let revision = Policies::default().next(Policy::defaults(), Mode::Enabled);
-    put(state, Policies { changes: revision.number, current: vec![revision.clone()] }, revision)
+/// Writes the policies of height 0: the defaults, and one with the protected subjects of the genesis.
+pub(crate) fn put_first(state: &mut State<'_>, protected: &[Protected]) -> Result<(), ViewError> {
+    let subjects =
+        protected.iter().filter_map(|entry| Subject::parse(entry.kind.as_str(), entry.value.as_str()));
+    let protected = Vec::from_iter(subjects.filter(|subject| subject.kind().has_score()));
+    let mut first = vec![Policy::defaults()];
+    if !protected.is_empty() {
+        let id = PolicyId { tenant: all_tenants(), name: Text::of_bytes(b"protected") };
+        first.push(Policy { id, protected, never_block: Vec::new(), ..Policy::defaults() });
+    }
+
+    let mut policies = Policies::default();
+    for policy in first {
+        let revision = policies.next(policy, Mode::Enabled);
+        policies = policies.with(revision.clone()).map_err(|_| ViewError::Bound("the first policies"))?;
+        put(state, policies.clone(), revision)?;
+    }
+    Ok(())
 }
 
 fn put(state: &mut State<'_>, policies: Policies, revision: Revision) -> Result<(), ViewError> {
@@ -55,7 +74,8 @@ pub(crate) fn set(
     Ok(None)
 }
 
-fn review_from(ctx: &mut BlockContext<'_>, from: Key) -> Result<(), ViewError> {
+/// Lets the review begin or go on at this key.
+pub(crate) fn review_from(ctx: &mut BlockContext<'_>, from: Key) -> Result<(), ViewError> {
     let from = Blob::new(from).ok_or(ViewError::Bound("a rule's key"))?;
     ctx.state.put(keys::single(Space::Review), Review { from })
 }
@@ -66,51 +86,54 @@ pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewEr
     Ok(ctx.state.get::<Review>(&keys::single(Space::Review))?.map(|_| now_ms))
 }
 
-/// Continues the review: first of all rules, and then of all proposals.
+/// Continues the review: first of all rules, and then of all pending rules.
 pub(crate) fn review(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let Some(review) = ctx.state.get::<Review>(&keys::single(Space::Review))? else { return Ok(()) };
     let mut from = review.from.as_slice().to_vec();
     let (_, rules_end) = keys::whole_space(Space::Rules);
-    let (proposals, proposals_end) = keys::whole_space(Space::Proposals);
+    let (pending, pending_end) = keys::whole_space(Space::Pending);
     for _ in 0..ctx.protocol.reviews_max {
-        if let Some(key) = ctx.state.first::<RuleRow>((&from, &rules_end))? {
-            let row = ctx.state.get_required::<RuleRow>(&key)?.clone();
-            if let Some(why) = obsolete(ctx, &row, Mode::Enabled)? {
-                rule::lift(ctx, &row, why)?;
-            }
+        let found = if let Some(key) = ctx.state.first::<RuleRow>((&from, &rules_end))? {
             from = keys::successor(&key);
-        } else if let Some(key) = ctx.state.first::<Proposal>(((&from).max(&proposals), &proposals_end))? {
-            let found = ctx.state.get_required::<Proposal>(&key)?.clone();
-            let mode = if found.held == Held::Shadow { Mode::Shadow } else { Mode::Enabled };
-            if let Some(why) = obsolete(ctx, &found.rule, mode)? {
-                proposal::withdraw(ctx, &found, why)?;
-            }
+            Standing { rule: ctx.state.get_required::<RuleRow>(&key)?.clone(), held: None }
+        } else if let Some(key) = ctx.state.first::<PendingRule>(((&from).max(&pending), &pending_end))? {
             from = keys::successor(&key);
+            ctx.state.get_required::<PendingRule>(&key)?.clone().into()
         } else {
             return ctx.state.delete::<Review>(keys::single(Space::Review));
+        };
+        match obsolete(ctx, &found)? {
+            Some(RuleEnding::StolenKey) => verdict::take_back(ctx, &found, RuleEnding::StolenKey)?,
+            Some(ending) => found.end(ctx, ending)?,
+            None => {}
         }
     }
     review_from(ctx, from)
 }
 
-/// Returns why the policies no longer support a rule, which a policy in this mode made.
-fn obsolete(
+/// Returns why the policies or the keys no longer support a rule.
+pub(crate) fn obsolete(
     ctx: &mut BlockContext<'_>,
-    row: &RuleRow,
-    mode: Mode,
-) -> Result<Option<&'static str>, ViewError> {
-    if row.origin == Origin::Requested {
-        return Ok(None);
+    Standing { rule, held }: &Standing,
+) -> Result<Option<RuleEnding>, ViewError> {
+    let in_force = ctx.in_force(tenant_of(rule.scope.as_str()))?;
+    let is_automatic = rule.origin == Origin::Policy;
+    let is_spared =
+        if is_automatic { in_force.spares(&rule.subject) } else { in_force.protects(&rule.subject) };
+    if is_spared && rule.action.blocks() {
+        return Ok(Some(RuleEnding::Spared));
     }
-    if proposal::is_spared(ctx, row.scope.as_str(), &row.subject)? {
-        return Ok(Some("never_block lists the subject"));
+
+    let Some(cause) = &rule.cause else { return Ok(None) };
+    for kid in cause.keys.iter() {
+        if registry::row(ctx, kid)?.stolen {
+            return Ok(Some(RuleEnding::StolenKey));
+        }
     }
-    let in_force = ctx.in_force(row.scope.as_str())?;
-    let Some(cause) = &row.cause else {
-        return Ok(in_force.score(&ctx.parameters, &row.subject).is_none().then_some(rule::SCORE_IS_OFF));
-    };
+
+    let mode = if *held == Some(Held::Shadow) { Mode::Shadow } else { Mode::Enabled };
     let running = in_force.find(&cause.policy).filter(|running| running.revision.mode == mode);
-    let mut rules = running.into_iter().flat_map(|running| &running.policy().rules);
-    let stands = rules.any(|rule| rule.name == cause.rule && rule.action.has_trigger());
-    Ok((!stands).then_some("its policy rule is no longer in force"))
+    let mut clauses = running.into_iter().flat_map(|running| &running.policy().clauses);
+    let stands = clauses.any(|clause| clause.name == cause.clause && clause.action.has_trigger());
+    Ok((is_automatic && !stands).then_some(RuleEnding::ClauseGone))
 }

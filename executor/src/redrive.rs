@@ -99,7 +99,7 @@ fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool, V
     let subject = subject_of(origin);
     let retried = DecodedEvent { signed: signed.event(), subject: subject.as_ref() };
     let (code, _) = event::apply_effect(ctx, retried, producer)?;
-    Ok(matches!(code, Code::EventApplied | Code::EventAppliedLate))
+    Ok(code.is_applied())
 }
 
 fn check_proof(

@@ -1,12 +1,12 @@
 //! The key registry. A public key that has been used in any role can never be registered again.
 
 use cybermesh_model::rows::{
-    Conduct, Groups, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
+    Conduct, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
 };
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::genesis::{Reach, Role};
+use cybermesh_proto::genesis::{RegisteredKey, Role};
 use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid};
@@ -51,21 +51,8 @@ pub fn end_of(view: &dyn View, kid: &Kid) -> Result<Option<Height>, ViewError> {
     Ok(cybermesh_model::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))?.and_then(|row| row.end))
 }
 
-/// A key about to be registered.
-pub(crate) struct Candidate {
-    pub(crate) role: Role,
-    pub(crate) tenant: Text<64>,
-    pub(crate) subject: Text<64>,
-    pub(crate) key_list: KeyList,
-    pub(crate) types: List<Text<256>, 64>,
-    pub(crate) demand: Demand,
-    pub(crate) standing_bp: u16,
-    pub(crate) reach: Reach,
-    pub(crate) groups: Groups,
-}
-
 /// Registers a key, or returns the code of the refusal.
-pub(crate) fn register(ctx: &mut BlockContext<'_>, key: Candidate) -> Result<Option<Code>, ViewError> {
+pub(crate) fn register(ctx: &mut BlockContext<'_>, key: RegisteredKey) -> Result<Option<Code>, ViewError> {
     if !is_valid(&key, ctx.signatures) {
         return Ok(Some(Code::GovernanceKeyUnsound));
     }
@@ -77,7 +64,7 @@ pub(crate) fn register(ctx: &mut BlockContext<'_>, key: Candidate) -> Result<Opt
 }
 
 /// Writes the rows of a key that has already been validated.
-pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Result<(), ViewError> {
+pub(crate) fn put(state: &mut State<'_>, height: Height, key: RegisteredKey) -> Result<(), ViewError> {
     let kid = key.key_list.kid();
     let terms = Terms {
         from: height,
@@ -89,7 +76,8 @@ pub(crate) fn put(state: &mut State<'_>, height: Height, key: Candidate) -> Resu
     };
     let terms = List::from([terms]);
     add_tenant(state, &key.tenant)?;
-    let row = KeyRow { role: key.role, tenant: key.tenant, subject: key.subject, terms, end: None };
+    let row =
+        KeyRow { role: key.role, tenant: key.tenant, subject: key.subject, terms, end: None, stolen: false };
     reserve_parts(state, height, &parts_of(&key.key_list))?;
     state.put(keys::by_kid(Space::Keys, &kid), row)?;
     state.put(keys::by_kid(Space::KeyLists, &kid), KeyListRow(key.key_list))
@@ -110,6 +98,11 @@ pub(crate) fn has_tenant(state: &mut State<'_>, name: &str) -> Result<bool, View
     Ok(state.get::<Tenant>(&keys::by_name(Space::Tenants, name))?.is_some())
 }
 
+/// Returns the row of a key that has signed an applied event.
+pub(crate) fn row<'c>(ctx: &'c mut BlockContext<'_>, kid: &Kid) -> Result<&'c KeyRow, ViewError> {
+    ctx.state.get_required(&keys::inline_by_kid(Space::Keys, kid))
+}
+
 /// The row of a key that has not ended.
 pub(crate) fn live(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<Option<KeyRow>, ViewError> {
     let height = ctx.height;
@@ -123,8 +116,8 @@ pub(crate) fn inherit_conduct(
     old: ProducerId<'_>,
     new: &Kid,
 ) -> Result<(), ViewError> {
-    let Conduct { bp, .. } = ctx.state.get_or_default(&keys::conduct(old))?;
-    let conduct = Conduct { bp, ..Conduct::default() };
+    let Conduct { rules, refuted, .. } = ctx.state.get_or_default(&keys::conduct(old))?;
+    let conduct = Conduct { rules, refuted, ..Conduct::default() };
     if conduct == Conduct::default() {
         Ok(())
     } else {
@@ -134,7 +127,7 @@ pub(crate) fn inherit_conduct(
 
 /// Returns whether the key list has no weak key and includes a post-quantum key. Only producers may be exempt
 /// from the post-quantum key.
-pub(crate) fn is_valid(key: &Candidate, signatures: &dyn SignatureCheck) -> bool {
+pub(crate) fn is_valid(key: &RegisteredKey, signatures: &dyn SignatureCheck) -> bool {
     let enough = match key.demand {
         Demand::AllKeys => is_hybrid(&key.key_list),
         Demand::Ed25519 => key.role == Role::Producer,

@@ -31,8 +31,8 @@ pub struct Replay<'a> {
 #[derive(Debug)]
 pub struct Changes {
     /// The records of `control.policy.v1`. Only their nonces differ from those of a chain.
-    pub rules: Vec<pb::PolicyRule>,
-    /// The audit entries, which also name the proposals and the verdicts.
+    pub rules: Vec<pb::RuleRecord>,
+    /// The audit entries, which also name the pending rules and the verdicts.
     pub audit: Vec<AuditEntry>,
 }
 
@@ -51,7 +51,8 @@ impl<'a> Replay<'a> {
         registry::add_tenant(&mut state, &cybermesh_proto::access::all_tenants())?;
         for (kid, row) in registered {
             registry::add_tenant(&mut state, &row.tenant)?;
-            state.put(keys::by_kid(Space::Keys, &kid), row)?;
+            // A key that was revoked as stolen counted until then.
+            state.put(keys::by_kid(Space::Keys, &kid), KeyRow { stolen: false, ..row })?;
         }
         for (tenant, row) in policies {
             registry::add_tenant(&mut state, &tenant)?;
@@ -60,7 +61,7 @@ impl<'a> Replay<'a> {
         Ok(Self { ctx: BlockContext::of_state(chain, signatures, state)? })
     }
 
-    /// Moves on to the block of this height and time. Rules end and are renewed as in that block.
+    /// Moves on to the block of this height and time. Rules end as in that block.
     pub fn advance(&mut self, height: Height, time_ms: u64) -> Result<(), ViewError> {
         let ctx = &mut self.ctx;
         ctx.height = height;
@@ -94,7 +95,7 @@ impl<'a> Replay<'a> {
     pub fn take_changes(&mut self) -> Changes {
         let rules = self.ctx.records.drain(..).filter_map(|record| match record {
             PendingRecord::Inline { topic: Topic::Policy, value, .. } => {
-                pb::PolicyRule::decode(value.as_slice()).ok()
+                pb::RuleRecord::decode(value.as_slice()).ok()
             }
             _ => None,
         });

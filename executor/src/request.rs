@@ -1,22 +1,22 @@
 //! Applies operators' requests to make, approve and lift rules. See `docs/reference/effects.md`, section 7.
 
-use std::sync::Arc;
-
-use cybermesh_model::history::{self, ChangeKind, Person};
+use cybermesh_model::history::{self, ChangeKind, ChangedRule, Person};
 use cybermesh_model::protected::is_wider;
-use cybermesh_model::rows::{Conduct, Held, Origin, Proposal, RuleAction, RuleRow, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::rows::{Held, Origin, PendingRule, RuleAction, RuleRow};
 use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::genesis::Reach;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::message::pb::control::v1::RuleEnding;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
-use cybermesh_proto::scope::{Scope, tenant_of};
+use cybermesh_proto::scope::{Scope, is_tenant, tenant_of};
 use cybermesh_proto::wire::{Blob, List};
 
-use crate::context::{BlockContext, EventContext, ItemResult, Producer};
-use crate::{proposal, registry, rule};
+use crate::context::{BlockContext, EventContext, ItemResult};
+use crate::{command, pending, policy_change, registry, room, rule, subject};
 
 /// What an event `Rule.*` asks for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,60 +26,43 @@ pub(crate) enum Request {
     Lift,
 }
 
+/// A request whose form is valid.
+struct Valid {
+    payload: RuleRequest,
+    /// The rule to make. For a lift or an approval, only its subject, scope, action, reason and operator count.
+    row: RuleRow,
+}
+
 /// Applies a request.
-pub(crate) fn apply(
-    ctx: &mut BlockContext<'_>,
-    input: &EventContext<'_>,
-    operator: &Producer,
-    kind: Request,
-) -> ItemResult {
-    let is_quarantined = ctx.state.get_or_default::<Conduct>(&keys::conduct(operator.id()))?.quarantined != 0;
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, kind: Request) -> ItemResult {
+    let is_quarantined = ctx.conduct(input.producer)?.quarantined;
     // Automatic rules cause the quarantine, so they must not disable the means against them.
     if is_quarantined && !matches!(kind, Request::Make(RuleAction::Suspend) | Request::Lift) {
         return Ok(Code::ProducerQuarantined);
     }
-    let (request, scope, action) = match validate(ctx, input, operator, kind)? {
+    let Valid { payload, row } = match validate(ctx, input, kind)? {
         Ok(valid) => valid,
         Err(code) => return Ok(code),
     };
-    let subject = input.subject;
-    let reason = Blob::new(request.reason.clone().into_bytes()).ok_or(ViewError::Bound("a rule's reason"))?;
-    match kind {
-        Request::Make(_) if action.blocks() && ctx.chain.protected.covers(subject) => Ok(Code::RuleProtected),
-        Request::Make(_) => {
-            let row = RuleRow {
-                subject: subject.clone(),
-                origin: Origin::Requested,
-                action,
-                scope,
-                priority: u16::try_from(request.priority).unwrap_or(u16::MAX),
-                made_ms: ctx.now_ms,
-                expires_ms: ctx.now_ms.saturating_add(request.ttl_ms),
-                reason,
-                rests_on: List::from([input.id]),
-                by: Some(operator.kid),
-                height: ctx.height,
-                cause: None,
-            };
-            make(ctx, row, false)
+
+    command::in_order(ctx, input, &sha256(&[&row.key()]), |ctx| match kind {
+        Request::Make(_) if row.action.blocks() && ctx.in_force(ALL_TENANTS)?.protects(&row.subject) => {
+            Ok(Code::RuleProtected)
         }
-        Request::Approve => approve(ctx, input, operator, &scope, action, &request),
+        Request::Make(_) => make(ctx, row, false),
+        Request::Approve => approve(ctx, input, &row, &payload),
         // Stolen keys must not free each other.
-        Request::Lift if is_quarantined && (subject.producer().is_some() || !action.blocks()) => {
+        Request::Lift if is_quarantined && (row.subject.producer().is_some() || !row.action.blocks()) => {
             Ok(Code::ProducerQuarantined)
         }
-        Request::Lift => {
-            let key = keys::requested_rule(subject, scope.as_str(), action.into());
+        Request::Lift => match ctx.state.get::<RuleRow>(&row.key())?.cloned() {
             // The end of an `allow` activates every block beneath it.
-            if action == RuleAction::Allow
-                && let Some(allow) = ctx.state.get::<RuleRow>(&key)?.cloned()
-                && needs_approval(ctx, &allow)
-            {
-                return propose(ctx, RuleRow { reason, by: Some(operator.kid), ..allow }, Held::Lift);
+            Some(allow) if row.action == RuleAction::Allow && needs_approval(ctx, &allow) => {
+                propose(ctx, RuleRow { reason: row.reason, by: row.by, ..allow }, Held::Lift)
             }
-            lift(ctx, subject, &scope, action, &request.reason, is_quarantined)
-        }
-    }
+            _ => lift(ctx, &row, is_quarantined),
+        },
+    })
 }
 
 fn needs_approval(ctx: &BlockContext<'_>, row: &RuleRow) -> bool {
@@ -88,7 +71,7 @@ fn needs_approval(ctx: &BlockContext<'_>, row: &RuleRow) -> bool {
 }
 
 fn propose(ctx: &mut BlockContext<'_>, row: RuleRow, held: Held) -> ItemResult {
-    Ok(if proposal::put(ctx, row, held)? { Code::EventApplied } else { Code::RuleFull })
+    Ok(if pending::put(ctx, row, held)? { Code::EventApplied } else { Code::RuleFull })
 }
 
 /// Stores an operator's rule, or proposes it if it needs an approval that it lacks.
@@ -96,57 +79,56 @@ fn make(ctx: &mut BlockContext<'_>, row: RuleRow, is_approved: bool) -> ItemResu
     if needs_approval(ctx, &row) && !is_approved {
         return propose(ctx, row, Held::Approval);
     }
-    if rule::is_full(ctx, &row, is_approved)? {
+    // An approved rule takes the room that it had while it was pending.
+    let before = ctx.state.get::<RuleRow>(&row.key())?.cloned();
+    let has_room = is_approved || room::fits(ctx, &row, before.as_ref(), None)?;
+    if !has_room || !room::path_fits(ctx, &row)? {
         return Ok(Code::RuleFull);
     }
-    rule::put(ctx, row)?;
+    rule::put(ctx, &row)?;
     Ok(Code::EventApplied)
 }
 
-/// Approves the proposal that the request names.
+/// Approves the pending rule that the request names.
 fn approve(
     ctx: &mut BlockContext<'_>,
     input: &EventContext<'_>,
-    operator: &Producer,
-    scope: &Scope,
-    action: RuleAction,
+    target: &RuleRow,
     request: &RuleRequest,
 ) -> ItemResult {
-    let proposals = proposal::all(ctx, input.subject, scope.as_str(), action.into())?;
-    // A block ends a limited number of proposals, so the state can contain one whose day is over.
-    let id = request.proposal.as_slice();
-    let named =
-        proposals.into_iter().find(|found| found.id().as_bytes() == id && found.expires_ms > ctx.now_ms);
-    let Some(found) = named else { return Ok(Code::RuleProposalUnknown) };
+    let all = pending::all(ctx, input.subject, target.scope.as_str(), target.action)?;
+    // A block ends a limited number of pending rules, so the state can contain one whose day is over.
+    let id = request.pending.as_slice();
+    let named = all.into_iter().find(|found| found.id().as_bytes() == id && found.expires_ms > ctx.now_ms);
+    let Some(found) = named else { return Ok(Code::RulePendingUnknown) };
+    // The review may not have reached the rule yet.
+    if policy_change::obsolete(ctx, &found.clone().into())?.is_some() {
+        return Ok(Code::RulePendingUnknown);
+    }
     let mut proposer = None;
     if let Some(kid) = found.rule.by {
         match registry::live(ctx, &kid)? {
-            None => return Ok(Code::RuleProposalUnknown),
-            Some(key) if key.subject == operator.owner => return Ok(Code::RuleOwnProposal),
+            None => return Ok(Code::RulePendingUnknown),
+            Some(key) if key.subject == input.producer.owner => return Ok(Code::RuleOwnRequest),
             Some(key) => proposer = Some(Person { owner: key.subject.clone(), event: input.id }),
         }
     }
     let approval = ctx.changed_rules.len();
-    history::note_proposal(&mut ctx.changed_rules, ChangeKind::Approved, &found, Some(&request.reason));
-    let code = carry_out(ctx, input, operator, &found)?;
+    let change = ChangedRule::new(ChangeKind::Approved, &found.rule, Some(found.held));
+    ctx.changed_rules.push(change.because(Some(&request.reason)));
+    let code = carry_out(ctx, input, &found)?;
     if code != Code::EventApplied {
         ctx.changed_rules.truncate(approval);
     } else if let Some(proposer) = proposer {
-        history::attribute(&mut ctx.changed_rules, approval.saturating_add(1), &proposer, None);
+        history::attribute(&mut ctx.changed_rules, approval.saturating_add(1), &proposer);
     }
     Ok(code)
 }
 
-/// Carries out an approved lift, or turns an approved proposal into an operator's rule, whose lifetime begins now.
-fn carry_out(
-    ctx: &mut BlockContext<'_>,
-    input: &EventContext<'_>,
-    operator: &Producer,
-    found: &Proposal,
-) -> ItemResult {
+/// Carries out an approved lift, or turns an approved pending rule into an operator's rule, whose lifetime begins now.
+fn carry_out(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, found: &PendingRule) -> ItemResult {
     if found.held == Held::Lift {
-        let why = String::from_utf8_lossy(found.rule.reason.as_slice());
-        return lift(ctx, input.subject, &found.rule.scope, found.rule.action, &why, false);
+        return lift(ctx, &found.rule, false);
     }
     let proposer = found.rule.by;
     let lifetime_ms = found.rule.expires_ms.saturating_sub(found.rule.made_ms);
@@ -154,86 +136,54 @@ fn carry_out(
         origin: Origin::Requested,
         made_ms: ctx.now_ms,
         expires_ms: ctx.now_ms.saturating_add(lifetime_ms.min(ctx.parameters.requested_ttl_max_ms)),
-        rests_on: List::truncated([input.id].into_iter().chain(found.rule.rests_on.iter().copied())),
-        by: proposer.or(Some(operator.kid)),
+        rests_on: List::truncated(found.rule.rests_on.iter().copied().chain([input.id])),
+        by: proposer.or(Some(input.producer.kid)),
         height: ctx.height,
         ..found.rule.clone()
     };
     let code = make(ctx, row, proposer.is_some())?;
     if code == Code::EventApplied {
-        proposal::end(ctx, found)?;
+        pending::delete(ctx, &found.rule)?;
     }
     Ok(code)
 }
 
-/// Lifts the rules and proposals of every origin. A quarantined operator lifts only the automatic ones.
-fn lift(
-    ctx: &mut BlockContext<'_>,
-    subject: &Subject,
-    scope: &Scope,
-    action: RuleAction,
-    why: &str,
-    is_quarantined: bool,
-) -> ItemResult {
-    let scope = scope.as_str();
-    let may_lift =
-        |row: &RuleRow| row.action == action && !(is_quarantined && row.origin == Origin::Requested);
-    let mut lifted = Vec::new();
-    for origin in Origin::ALL {
-        let key = keys::rule(subject, scope, origin, action.into());
-        if let Some(row) = ctx.state.get::<RuleRow>(&key)?.filter(|row| may_lift(row)).cloned() {
-            rule::lift(ctx, &row, why)?;
-            lifted.push(origin);
-        }
-    }
-    for found in proposal::all(ctx, subject, scope, action.into())? {
-        if may_lift(&found.rule) {
-            // A proposed lift has reached its goal.
-            if found.held != Held::Lift {
-                history::note_proposal(&mut ctx.changed_rules, ChangeKind::Withdrawn, &found, Some(why));
-            }
-            proposal::end(ctx, &found)?;
-            lifted.push(found.rule.origin);
-        }
-    }
-    if lifted.is_empty() {
+/// Lifts the rules and pending rules of every origin. A quarantined operator lifts only the automatic ones.
+fn lift(ctx: &mut BlockContext<'_>, target: &RuleRow, is_quarantined: bool) -> ItemResult {
+    let scope = target.scope.as_str();
+    let mut all = pending::with_rules(ctx, &target.subject, scope, target.action)?;
+    all.retain(|found| !is_quarantined || found.rule.origin == Origin::Policy);
+    if all.is_empty() {
         return Ok(if is_quarantined { Code::ProducerQuarantined } else { Code::RuleUnknown });
     }
-    if action.blocks() && scope == tenant_of(scope) {
-        if scope != ALL_TENANTS {
-            forget(ctx, scope, scope, subject)?;
-        }
-        if ctx.parameters.shared_findings == 1 || scope == ALL_TENANTS && lifted.contains(&Origin::Score) {
-            forget(ctx, ALL_TENANTS, scope, subject)?;
-        }
+    for mut found in all {
+        found.rule.reason = target.reason.clone();
+        found.end(ctx, RuleEnding::Lifted)?;
+    }
+
+    if target.action.blocks() && is_tenant(scope) {
+        let place = subject::place(ctx, scope, &target.subject)?;
+        let now_ms = ctx.now_ms;
+        subject::change(ctx, place, |row| {
+            row.entries.clear();
+            row.counters.clear();
+            row.counts_from_ms = now_ms;
+        });
     }
     Ok(Code::EventApplied)
 }
 
-/// Makes a subject's row in `scope` forget the events of `tenant`. The tenant's own row then ignores earlier events.
-fn forget(ctx: &mut BlockContext<'_>, scope: &str, tenant: &str, subject: &Subject) -> Result<(), ViewError> {
-    let place = ctx.state.place::<ScoreRow>(&keys::score(scope, subject))?;
-    let mut row = ctx.state.subjects.take(place).unwrap_or_default();
-    row.forget(tenant, ctx.now_ms);
-    // One tenant's lift must not silence the other tenants in the joint score.
-    if scope == tenant {
-        (row.counts_from_ms, row.residue, row.counters) = (ctx.now_ms, 0, Arc::default());
-    }
-    ctx.state.subjects.touch(place, row);
-    Ok(())
-}
-
-/// Checks a request. Returns it with the scope and the action of its rule.
+/// Checks the form of a request.
 fn validate(
     ctx: &mut BlockContext<'_>,
     input: &EventContext<'_>,
-    operator: &Producer,
     kind: Request,
-) -> Result<Result<(RuleRequest, Scope, RuleAction), Code>, ViewError> {
+) -> Result<Result<Valid, Code>, ViewError> {
+    let operator = input.producer;
     let event = input.signed.event();
     let is_plain = event.content_type == RULE_REQUEST_TYPE && event.encryption.is_none();
     let request = match rule_request(&event.payload, !matches!(kind, Request::Make(_))) {
-        Ok(request) if is_plain && request.proposal.is_empty() != (kind == Request::Approve) => request,
+        Ok(request) if is_plain && request.pending.is_empty() != (kind == Request::Approve) => request,
         _ => return Ok(Err(Code::RuleRequest)),
     };
     let action = match kind {
@@ -247,7 +197,7 @@ fn validate(
         return Ok(Err(Code::RuleRequest));
     };
     let tenant = tenant_of(scope.as_str());
-    if tenant != operator.tenant.as_str() && !operator.reach.all_tenants {
+    if tenant != operator.tenant.as_str() && operator.reach != Reach::AllTenants {
         return Ok(Err(Code::RuleScope));
     }
     if !registry::has_tenant(&mut ctx.state, tenant)? {
@@ -255,9 +205,23 @@ fn validate(
     }
     let fits = match (action, input.subject.kind()) {
         (RuleAction::Suspend, _) => *input.subject == Subject::automatic_rules(),
-        // Only a score quarantines a key.
-        (RuleAction::Quarantine, Kind::Producer) => kind == Request::Lift,
+        // Only a policy quarantines a key.
+        (RuleAction::Quarantine, Kind::Producer) => !matches!(kind, Request::Make(_)),
         (_, subject) => subject.takes_rules(),
     };
-    Ok(if fits { Ok((request, scope, action)) } else { Err(Code::RuleSubject) })
+    let row = RuleRow {
+        subject: input.subject.clone(),
+        origin: Origin::Requested,
+        action,
+        scope,
+        priority: u16::try_from(request.priority).unwrap_or(u16::MAX),
+        made_ms: ctx.now_ms,
+        expires_ms: ctx.now_ms.saturating_add(request.ttl_ms),
+        reason: Blob::new(request.reason.clone().into_bytes()).ok_or(ViewError::Bound("a rule's reason"))?,
+        rests_on: List::from([input.id]),
+        by: Some(operator.kid),
+        height: ctx.height,
+        cause: None,
+    };
+    Ok(if fits { Ok(Valid { payload: request, row }) } else { Err(Code::RuleSubject) })
 }

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Activity, Administrators, AgentClock, AgentDue, AgentRow, Chunk, Conduct, Due, EpochRow, Heads, Key,
-    KeyListRow, KeyPart, KeyRow, Logs, Marks, Offense, Peer, Policies, PrincipalRow, Proposal, RecentRoots,
-    Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row, RuleCounts, RuleRow, ScopeRow,
-    SeenTransaction, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine, decode, keys,
+    Activity, Administrators, AgentClock, AgentDue, AgentRow, Budget, Chunk, Conduct, Due, EpochRow, Heads,
+    Key, KeyListRow, KeyPart, KeyRow, Logs, Marker, Marks, Offense, Peer, PendingRule, Policies,
+    PrincipalRow, RecentRoots, Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row,
+    RuleCounts, RuleRow, ScopeRow, SeenTransaction, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine,
+    decode, keys,
 };
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::{Replaced, View, ViewError, Writes};
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::wire::{Wire, encode_canonical};
@@ -81,7 +82,7 @@ state! {
     conduct: Conduct,
     streams: Stream,
     chunks: Chunk,
-    subjects: ScoreRow,
+    subjects: SubjectRow,
     rules: RuleRow,
     due: Due,
     quarantines: ValidatorQuarantine,
@@ -109,7 +110,9 @@ state! {
     revisions: Revision,
     activity: Activity,
     usage: Usage,
-    proposals: Proposal,
+    pending: PendingRule,
+    markers: Marker,
+    budgets: Budget,
     review: Review,
     readers: Reader,
 }
@@ -159,6 +162,20 @@ impl State<'_> {
         table.put(view, &key, Some(row))
     }
 
+    /// Changes a row, or the default row.
+    pub(crate) fn update<R: Row + Default>(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(&mut R),
+    ) -> Result<(), ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let place = self.place(key)?;
+        self.table().1.update(place, change);
+        Ok(())
+    }
+
     /// Deletes a row.
     pub(crate) fn delete<R: Row>(&mut self, key: Key) -> Result<(), ViewError>
     where
@@ -196,8 +213,6 @@ struct Slot<R> {
     /// The row's bytes before the block, used to omit writes that change nothing.
     stored: Option<Vec<u8>>,
     changed: bool,
-    /// Whether an event may have moved the score in this row.
-    touched: bool,
 }
 
 /// The cached rows of one type.
@@ -238,6 +253,25 @@ impl<R: Row> Table<R> {
     pub(crate) fn take(&mut self, Place(index): Place) -> Option<R> {
         let slot = self.slots.get_mut(index)?;
         if self.undo.is_some() { slot.now.clone() } else { slot.now.take() }
+    }
+
+    /// Changes the row at a place, or the default row.
+    pub(crate) fn update(&mut self, place: Place, change: impl FnOnce(&mut R))
+    where
+        R: Default,
+    {
+        let mut row = self.take(place);
+        change(row.get_or_insert_default());
+        self.set(place, row);
+    }
+
+    /// Visits the written rows in the order of their keys. A change by `visit` cannot be rolled back.
+    pub(crate) fn for_each_changed(&mut self, mut visit: impl FnMut(&[u8], &mut R)) {
+        for (key, index) in &self.indices {
+            if let Some(Slot { now: Some(row), changed: true, .. }) = self.slots.get_mut(*index) {
+                visit(key, row);
+            }
+        }
     }
 
     /// Writes or deletes the row at a place.
@@ -299,7 +333,7 @@ impl<R: Row> Table<R> {
         for (key, index) in old.indices {
             if let Some(row) = old.slots.get_mut(index).and_then(|slot| slot.now.take()) {
                 self.indices.insert(key, self.slots.len());
-                self.slots.push(Slot { now: Some(row), stored: None, changed: true, touched: false });
+                self.slots.push(Slot { now: Some(row), stored: None, changed: true });
             }
         }
         self.slots.len()
@@ -355,27 +389,8 @@ impl<R: Row> Table<R> {
     fn insert(&mut self, key: &[u8], stored: Option<Vec<u8>>) -> Result<usize, ViewError> {
         let now = stored.as_deref().map(|bytes| decode(key, bytes)).transpose()?;
         let index = self.slots.len();
-        self.slots.push(Slot { now, stored, changed: false, touched: false });
+        self.slots.push(Slot { now, stored, changed: false });
         self.indices.insert(key.to_vec(), index);
         Ok(index)
-    }
-}
-
-impl Table<ScoreRow> {
-    /// Writes a score that an event may have moved.
-    pub(crate) fn touch(&mut self, place: Place, row: ScoreRow) {
-        self.set(place, Some(row));
-        if let Some(slot) = self.slots.get_mut(place.0) {
-            slot.touched = true;
-        }
-    }
-
-    /// Visits the touched scores in the order of their keys. A change by `visit` cannot be rolled back.
-    pub(crate) fn for_each_touched(&mut self, mut visit: impl FnMut(&[u8], Option<&mut ScoreRow>)) {
-        for (key, index) in &self.indices {
-            if let Some(slot) = self.slots.get_mut(*index).filter(|slot| slot.touched) {
-                visit(key, slot.now.as_mut());
-            }
-        }
     }
 }

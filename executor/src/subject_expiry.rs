@@ -1,4 +1,4 @@
-//! Deletes expired scores, and the oldest scores of a tenant that has too many. A score that holds a rule stays.
+//! Deletes expired scores, and the oldest scores of a tenant that has too many.
 //!
 //! For each score that a block changes, the block looks at two of the oldest scores of the same tenant, so deletion
 //! outruns creation. The findings of one tenant never delete a score of another, because the deleted scores would tell
@@ -6,7 +6,7 @@
 //! `docs/reference/effects.md`, section 4.
 
 use cybermesh_model::rows::{Space, keys};
-use cybermesh_model::score::{HALVINGS_MAX, ScoreRow};
+use cybermesh_model::score::{HALVINGS_MAX, SubjectRow};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::state_proof::scope_of;
 
@@ -16,7 +16,7 @@ use crate::tree::{OldScore, TreeView};
 /// Deletes scores that existed before this block. Returns how many went because their tenant was above its limit.
 pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u64, ViewError> {
     let mut changed: Vec<(String, usize)> = Vec::new();
-    ctx.state.subjects.for_each_touched(|key, _| {
+    ctx.state.subjects.for_each_changed(|key, _| {
         let scope = scope_of(key).unwrap_or_default();
         match changed.last_mut() {
             Some((last, count)) if last == scope => *count = count.saturating_add(1),
@@ -53,6 +53,6 @@ fn delete(ctx: &mut BlockContext<'_>, store: &dyn TreeView, score: OldScore<'_>)
     if !ctx.state.subjects.load_unchanged(&key, value)? {
         return Ok(false);
     }
-    ctx.state.delete::<ScoreRow>(key)?;
+    ctx.state.delete::<SubjectRow>(key)?;
     Ok(true)
 }

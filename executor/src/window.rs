@@ -233,7 +233,7 @@ impl Window<'_, '_> {
             }
             if let Some(hole) = chunk.first_hole(offset) {
                 self.skip_used(start(number).saturating_add(hole));
-                return Ok(());
+                return if self.stream.top < self.stream.low { self.delete_chunk(number) } else { Ok(()) };
             }
             self.skip_used(start(number.saturating_add(1)));
             self.delete_chunk(number)?;

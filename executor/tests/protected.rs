@@ -2,18 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use cybermesh_model::protected::Protected;
+use cybermesh_model::protected::{Protected, site_of};
 use cybermesh_model::subject::Subject;
-use cybermesh_proto::genesis;
-use cybermesh_proto::wire::Text;
 use proptest::prelude::*;
 
 fn protecting(entries: &[(&str, &str)]) -> Protected {
-    let entry = |(kind, value): &(&str, &str)| genesis::Protected {
-        kind: Text::new(kind).unwrap(),
-        value: Text::new(value).unwrap(),
-    };
-    Protected::new(&entries.iter().map(entry).collect::<Vec<_>>())
+    Protected::new(entries.iter().map(|(kind, value)| Subject::parse(kind, value).unwrap()))
 }
 
 fn covers(protected: &Protected, value: &str) -> bool {
@@ -124,12 +118,15 @@ fn validators_are_protected_and_other_subjects_by_name() {
 }
 
 #[test]
-fn malformed_entry_protects_its_exact_text() {
-    let protected = protecting(&[("ip", "192.0.2.05")]);
-    let text = |value| Subject { kind: Text::new("ip").unwrap(), value: Text::new(value).unwrap() };
-    assert!(protected.covers(&text("192.0.2.05")));
-    assert!(!protected.covers(&text("192.0.2.5")));
-    assert!(!protected.covers(&text("192.0.2.005")));
+fn only_ipv6_outside_the_96_bit_embeddings_has_a_48() {
+    let site = |value| site_of(&Subject::parse("cidr", value).unwrap()).map(|site| site.value.to_string());
+    for value in ["2001:db8:1:2::3/128", "2001:db8:1:ffff::/64", "2001:db8:1::/48"] {
+        assert_eq!(site(value).unwrap(), "2001:db8:1::/48");
+    }
+    assert_eq!(site("2002:c000:24d:1::/64").unwrap(), "2002:c000:24d::/48");
+    for value in ["192.0.2.0/24", "::192.0.2.77/128", "64:ff9b::192.0.2.77/128"] {
+        assert_eq!(site(value), None);
+    }
 }
 
 /// Generates prefixes that often overlap, in every embedding of IPv4.

@@ -1,11 +1,9 @@
 //! Tests that consumers can extrapolate a decaying score from its last record.
 
-use cybermesh_model::score::{Contributor, PublishedScore, ScoreRow};
-use cybermesh_proto::wire::Text;
-use cybermesh_proto::{Digest, ItemId, Kid};
+use cybermesh_model::score::{PublishedScore, SubjectRow};
 use proptest::prelude::*;
 
-const HALF_LIFE_MS: u64 = 1_000_000;
+use crate::score::{HALF_LIFE_MS, add, entry, parameters};
 
 proptest! {
     #[test]
@@ -14,13 +12,11 @@ proptest! {
         age in 0..16 * HALF_LIFE_MS,
     ) {
         let now = 5 * HALF_LIFE_MS;
-        let mut record = ScoreRow::default();
-        for (number, (producer, weight, before)) in (0..).zip(findings) {
-            let kid = Kid(Digest::new([producer; 32]));
-            let contributor = Contributor { kid, tenant: Text::new("acme").unwrap(), denies_alone: false };
-            record.add(contributor, ItemId(Digest::new([number; 32])), weight, now - before, now, HALF_LIFE_MS);
+        let mut record = SubjectRow::default();
+        for (producer, weight, before) in findings {
+            add(&mut record, entry(producer, weight, now - before), now);
         }
-        let score = |at| record.score(at, HALF_LIFE_MS);
+        let score = |at| record.score(at, &parameters()).bp;
         let published = PublishedScore::new(now, HALF_LIFE_MS, score);
         let expected = published.expected(now + age, HALF_LIFE_MS);
         prop_assert!(expected.abs_diff(score(now + age)) < 500, "extrapolated {expected}, actual {}", score(now + age));

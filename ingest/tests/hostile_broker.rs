@@ -5,12 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::common::instant_node::{InstantNode, TIMEOUT};
-use crate::proxy;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{event, signed};
 use cybermesh_gateway::{
-    BatchKeys, DenyRules, Gateway, GatewaySigner, Settings, Source, StreamProgress, UnsignedEvent,
+    BatchKeys, DenyClauses, Gateway, GatewaySigner, Settings, Source, StreamProgress, UnsignedEvent,
 };
 use cybermesh_ingest::kafka::{
     Connection, EmbeddedBroker, InboundConsumer, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
@@ -19,6 +17,9 @@ use cybermesh_ingest::source::Limits;
 use cybermesh_proto::{Digest, Kid};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+
+use crate::common::instant_node::{InstantNode, TIMEOUT};
+use crate::proxy;
 
 const TOPIC: &str = "ai.anomalies.v1";
 
@@ -78,7 +79,7 @@ fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
 struct QueryRecorder(bool);
 
 impl GatewaySigner for QueryRecorder {
-    fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
+    fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyClauses>), String> {
         Ok((Kid(Digest::ZERO), Arc::default()))
     }
 

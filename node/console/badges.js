@@ -1,7 +1,7 @@
 // Says how far a value is proven, and renders the values that several pages of the console show.
 
 import { clipped, h, isolated, patch } from './dom.js';
-import { SEVERITIES, clock, listed, number, percent, plural, relative, severityName, short } from './format.js';
+import { SEVERITIES, clock, listed, number, plural, relative, severityName, short } from './format.js';
 import { failedProof, isTooNew, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 import { href, subjectLink, tenantOf } from './routes.js';
@@ -87,10 +87,8 @@ export function scopeName(scope) {
   return scope === '*' ? 'everybody' : `${scope.includes('/') ? 'path' : 'tenant'} ${scope}`;
 }
 
-/** @param {Pick<Rule, 'origin' | 'reason'> & Partial<Rule>} rule @returns {Content} */
+/** @param {Pick<Rule, 'reason'> & Partial<Rule>} rule @returns {Content} */
 export function reason(rule) {
-  const [, score, producers] = (rule.origin === 'score' && /^score (\d+) of 10000, (by .*)$/.exec(rule.reason)) || [];
-  if (score) return `score ${percent(Number(score))}, ${producers}`;
   const operator = rule.by_name ?? (rule.by && short(rule.by, 8));
   return [operator && ['requested by ', lookedUp(operator), rule.reason && ': '], isolated(rule.reason)];
 }
@@ -141,7 +139,7 @@ export function rulesTable(rules) {
     isolated(scopeName(rule.scope)),
     number(rule.priority),
     [nowrap(clock(rule.expires_at, 'minutes')), note(relative(rule.expires_at))],
-    reason(rule),
+    [reason(rule), rule.title && note('Title of its event, reported by the node: ', isolated(rule.title))],
     (rule.action === 'deny' || rule.action === 'quarantine')
       && h('a', { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) }, 'coverage'),
   ], [rule.kind, rule.value, rule.scope, rule.action, rule.origin].join(' ')));

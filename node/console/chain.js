@@ -278,10 +278,10 @@ export class Chain {
     if (result.proof === 'failed') return result;
     const { scores, rule, other_rules } = result.value;
     /** @type {Finding[]} */
-    const findings = scores[0]?.findings.toSorted((a, b) => Number(b.counted) - Number(a.counted)) ?? [];
+    const findings = scores[0]?.findings.map((finding) => ({ ...finding, tenant: scores[0].tenant })) ?? [];
     const cited = [...new Set([rule, ...other_rules].flatMap((one) => one?.rests_on ?? []))].slice(0, LOOKUPS_MAX);
     const evidence = cited.map((event) => findings.find((one) => one.event === event) ?? { event });
-    // The lookups go to the events behind the rules, and then to the findings that count.
+    // The lookups go to the events behind the rules, and then to the strongest findings.
     for (const finding of [...new Set([...evidence, ...findings])].slice(0, LOOKUPS_MAX)) Object.assign(finding, await this.#finding(finding.event, signal));
     return { ...result, value: { ...result.value, findings, evidence } };
   }

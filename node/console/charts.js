@@ -66,9 +66,9 @@ function scales({ from, to, top }) {
   };
 }
 
-/** @param {number} y @param {string} kind */
-function level(y, kind) {
-  return svg('line', { class: kind, x1: 0, x2: '100%', y1: `${y}%`, y2: `${y}%` });
+/** @param {number} y */
+function gridLine(y) {
+  return svg('line', { class: 'grid', x1: 0, x2: '100%', y1: `${y}%`, y2: `${y}%` });
 }
 
 /** @param {Axes} axes @param {Content[]} content */
@@ -77,7 +77,7 @@ function frame(axes, ...content) {
   const { y } = scales(axes);
   const tick = (/** @type {number} */ time) => (to - from > 2 * DAY_MS ? clock(time).slice(0, 10) : clock(time, 'minutes').slice(11));
   return h('div', { class: 'chart' }, svg('svg', { role: 'img', 'aria-label': label },
-    [0, top / 2, top].map((value) => [level(y(value), 'grid'), svg('text', { x: -7, y: `${y(value)}%`, dy: 4, 'text-anchor': 'end' }, format(value))]),
+    [0, top / 2, top].map((value) => [gridLine(y(value)), svg('text', { x: -7, y: `${y(value)}%`, dy: 4, 'text-anchor': 'end' }, format(value))]),
     ['start', 'middle', 'end'].map((anchor, index) =>
       svg('text', { x: `${50 * index}%`, y: '100%', dy: 19, 'text-anchor': anchor }, tick(from + (index * (to - from)) / 2))),
     ...content));
@@ -106,10 +106,9 @@ export function barChart(label, { since, until, step_ms }, bars) {
  * @param {Point[]} chart.past
  * @param {Point[]} chart.forecast
  * @param {Point[]} chart.dots
- * @param {{value: number, label: string}[]} chart.thresholds
  * @param {{from: number, to: number, kind: string, label: string}[]} chart.bands Stretches of time. `kind` has their classes.
  */
-export function scoreChart(axes, { past, forecast, dots, thresholds, bands }) {
+export function scoreChart(axes, { past, forecast, dots, bands }) {
   const { x, y } = scales(axes);
   const path = (/** @type {Point[]} */ run) => `M${run.map(([time, value]) => `${x(time)} ${y(value)}`).join('L')}`;
   return frame(axes,
@@ -118,9 +117,5 @@ export function scoreChart(axes, { past, forecast, dots, thresholds, bands }) {
     svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' },
       past.length > 0 && svg('path', { class: 'curve', d: path(past) }),
       svg('path', { class: 'curve dashed', d: path(forecast) })),
-    thresholds.map(({ value, label }) => [
-      level(y(value), 'threshold'),
-      svg('text', { class: 'halo', x: '100%', y: `${y(value)}%`, dy: -5, 'text-anchor': 'end' }, label),
-    ]),
     dots.map(([time, value]) => svg('circle', { cx: `${x(time)}%`, cy: `${y(value)}%`, r: 4.5 })));
 }

@@ -16,9 +16,10 @@ const TEMPLATES = [
   'cybermesh dlq retry --all --code {code} --key SERVICE_KEY_FILE',
   'cybermesh dlq stats',
   'cybermesh doctor --home {home}',
+  'cybermesh producer list',
   'cybermesh quota show',
   'cybermesh reader extend --help',
-  'cybermesh rule list --proposed',
+  'cybermesh rule list --pending',
   'cybermesh keys certificate --help',
   'cybermesh peers list',
   'cybermesh status',
@@ -58,14 +59,19 @@ export function liftCommand(rule) {
   return shellCommand('rule', 'lift', `--action=${rule.action}`, '--reason', 'no longer needed', ...target(rule));
 }
 
+/** Refutes the events behind a rule that a clause caused, and lifts it. @param {Pick<Rule, 'kind' | 'value' | 'scope'>} rule */
+export function takeBackCommand(rule) {
+  return shellCommand('rule', 'lift', '--false-positive', ...target(rule));
+}
+
 /**
- * The page shows the node's word, so the command names the action, which the program checks against the proven proposal.
- * @param {Pick<Rule, 'kind' | 'value' | 'scope' | 'action'>} proposal @param {string | null} held
- * @param {string} [id] With its id, a changed proposal is not approved.
+ * The page shows the node's word, so the command names the action, which the program checks against the proven pending rule.
+ * @param {Pick<Rule, 'kind' | 'value' | 'scope' | 'action'>} rule @param {string | null} held
+ * @param {string} [id] With its id, a changed pending rule is not approved.
  */
-export function approveCommand(proposal, held, id) {
-  const action = held?.startsWith('lift') ? 'lift' : proposal.action;
-  return shellCommand('rule', 'approve', `--action=${action}`, ...(id ? [`--id=${id}`] : []), ...target(proposal));
+export function approveCommand(rule, held, id) {
+  const action = held?.startsWith('lift') ? 'lift' : rule.action;
+  return shellCommand('rule', 'approve', `--action=${action}`, ...(id ? [`--id=${id}`] : []), ...target(rule));
 }
 
 /** @param {string} policy */

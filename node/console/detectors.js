@@ -20,8 +20,8 @@ const KEYS_MAX = 1000;
 const COLUMNS = ['Name', 'Tenant', 'State', 'Last event', 'Events', 'Per hour', 'Verdicts', 'Conduct', 'Quota'];
 
 /** @param {Entry} entry */
-function needsAttention({ quarantined, events, privileged }) {
-  return quarantined || (events === 0 && !privileged);
+function needsAttention({ quarantined, doubted, events, privileged }) {
+  return quarantined || doubted || (events === 0 && !privileged);
 }
 
 /** @param {Entry} entry @returns {Content} */
@@ -38,7 +38,7 @@ function cells(entry, range, hours) {
   return [
     h('a', { href: href(['search'], { since: range.name, producer: id }) }, clipped(name)),
     clipped(tenant),
-    nowrap(quarantined ? toned('failed', 'in quarantine') : state),
+    nowrap(quarantined ? toned('failed', 'in quarantine') : entry.doubted ? toned('warning', 'doubted') : state),
     lastEvent(entry),
     number(events),
     number(events && Math.ceil((10 * events) / hours) / 10),
@@ -53,7 +53,7 @@ function conclusion(detectors, range) {
   const [total, open] = [detectors.length, detectors.filter(needsAttention).length];
   if (total === 0) return 'No detector is registered.';
   if (open === 0) return toned('ok', `${total === 1 ? 'The only detector has' : `All ${number(total)} detectors have`} reported ${range.label}.`);
-  return toned('warning', `${number(open)} of ${plural(total, 'detector')} ${open === 1 ? 'is' : 'are'} silent${detectors.some((one) => one.quarantined) ? ' or in quarantine' : ''}.`);
+  return toned('warning', `${number(open)} of ${plural(total, 'detector')} ${open === 1 ? 'is' : 'are'} silent${detectors.some((one) => one.doubted) ? ' or doubted' : ''}${detectors.some((one) => one.quarantined) ? ' or in quarantine' : ''}.`);
 }
 
 /** @param {View} view */
@@ -79,7 +79,7 @@ export function detectorsPage(view) {
     const [detectors, people] = [entries.filter((one) => !one.privileged), entries.filter((one) => one.privileged)];
     view.show(
       lead(conclusion(detectors, range),
-        h('p', {}, `The page counts the events and verdicts ${range.label}. Conduct falls with each wrong finding, and scales the weight of later findings.`),
+        h('p', {}, `The page counts the events and verdicts ${range.label}. Conduct is the share of a key's rules of the last week that were not refuted. Fewer than 10 refuted rules do not count.`),
         partialNote(list),
         list.next_page_token && note(toned('warning', `The list has only ${plural(entries.length, 'key')}.`), ' ', h('code', {}, 'cybermesh producer list --all'), ' lists all.'),
         !list.verdicts_complete && note(toned('warning', 'Only the newest 200 verdicts are counted. Choose a shorter range.')),

@@ -99,17 +99,17 @@ function effectCard({ id, tenant }, result) {
   if (result instanceof ApiError) return null;
   if (result.proof === 'failed') return card('Effect', failedProof(result.failure));
   const { kind, value, scores, rule: winner, other_rules } = result.value;
-  const { findings = [], score_bp = 0, tenant: scope = tenant } = scores[0] ?? {};
+  const { findings = [], score_bp = 0 } = scores[0] ?? {};
   const rules = winner ? [winner, ...other_rules] : other_rules;
   const finding = findings.find(({ event }) => event === id);
   const citing = rules.filter(({ rests_on }) => rests_on.includes(id));
-  const score = [`the score of ${percent(score_bp)} for `, subjectLink(kind, value, scope === '*' ? null : tenant), '. '];
-  const share = finding?.counted ? `This finding weighs ${percent(finding.current_bp)} in ` : 'This event does not count in ';
+  const score = [`the score of ${percent(score_bp)} for `, subjectLink(kind, value, tenant), '. '];
+  const share = finding ? `This finding weighs ${percent(finding.current_bp)} in ` : 'This event does not count in ';
   return card('Effect',
     h('p', {}, share, score, citing.length === 0 && 'No rule in force cites this event.'),
     citing.map((rule) => h('p', {}, `The ${rule.action} rule for ${scopeName(rule.scope)} rests on this event, and ends at ${clock(rule.expires_at, 'minutes')}.`)),
     proven(result),
-    finding && !finding.verdict && [note('If the finding is wrong, mark it as a false positive:'), falsePositiveCommand(id)]);
+    (finding || citing.some(({ cause }) => cause)) && [note('If the finding is wrong, mark it as a false positive:'), falsePositiveCommand(id)]);
 }
 
 /** @param {Event} event @param {ItemDetails['details']} details */

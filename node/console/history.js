@@ -1,4 +1,4 @@
-// The history of rules, which the node reports without proof: its table, the periods of rules, and the open proposals.
+// The history of rules, which the node reports without proof: its table, the periods of rules, and the pending rules.
 
 import { ApiError } from './api.js';
 import { actionCell, partialNote, reason, reportedList, scopeName } from './badges.js';
@@ -12,7 +12,7 @@ import { eventLink, subjectLink, tenantOf } from './routes.js';
 /** @typedef {Pick<Rule, 'kind' | 'value' | 'scope' | 'action' | 'origin'>} RuleKey */
 /** @typedef {{rule: RuleKey, from: number, to: number}} Period A time in which a rule stood without a gap. */
 
-/** A card shows ten changes or proposals. The command line has all of them. */
+/** A card shows ten changes or pending rules. The command line has all of them. */
 const ROWS_MAX = 10;
 
 /** @param {RuleKey} a @param {RuleKey} b */
@@ -34,15 +34,15 @@ export function periods(changes) {
   return found;
 }
 
-/** Lists the proposals that no later change has ended, each with its command. @param {RuleChange[]} changes Newest first. */
-export function proposalsCard(changes) {
-  const isLast = (/** @type {RuleChange} */ proposal) => changes.find((one) => one.held && isSameRule(one.rule, proposal.rule)) === proposal;
+/** Lists the pending rules that no later change has ended, each with its command. @param {RuleChange[]} changes Newest first. */
+export function pendingCard(changes) {
+  const isLast = (/** @type {RuleChange} */ pending) => changes.find((one) => one.held && isSameRule(one.rule, pending.rule)) === pending;
   const open = changes.filter((one) => one.change === 'proposed' && isLast(one)).slice(0, ROWS_MAX);
   return open.length > 0 && card('Waiting for approval',
     h('ul', { class: 'alerts' }, open.map((one) => h('li', {},
       h('p', {}, actionCell(one.rule), ' ', subjectLink(one.rule.kind, one.rule.value, tenantOf(one.rule.scope), clipped), isolated(` for ${scopeName(one.rule.scope)} (${one.held}): `), reason({ ...one.rule, by: null })),
       approveCommand(one.rule, one.held)))),
-    reportedList([h('code', {}, 'cybermesh rule list --proposed'), ' proves all proposals.']));
+    reportedList([h('code', {}, 'cybermesh rule list --pending'), ' proves all pending rules.']));
 }
 
 /** @param {RuleChangeList | ApiError} history */
@@ -52,8 +52,8 @@ export function historyCard(history) {
   const rows = changes.slice(0, ROWS_MAX).map((one) => [
     nowrap(clock(one.time)),
     one.event ? eventLink(one.event, one.change) : one.change,
-    [actionCell(one.rule), ' ', isolated(scopeName(one.rule.scope)), one.rule.kind === 'cidr' && note(isolated(one.rule.value)), one.held && note(isolated(`proposal: ${one.held}`))],
-    isolated(one.by ?? (one.change === 'expired' ? '' : `the ${one.rule.origin === 'requested' ? 'chain' : one.rule.origin}`)),
+    [actionCell(one.rule), ' ', isolated(scopeName(one.rule.scope)), one.rule.kind === 'cidr' && note(isolated(one.rule.value)), one.held && note(isolated(`pending: ${one.held}`))],
+    isolated(one.by ?? (one.change === 'expired' ? '' : `the ${one.change === 'lifted' ? 'administrators' : one.rule.origin === 'requested' ? 'chain' : one.rule.origin}`)),
     reason({ ...one.rule, by: null }),
   ]);
   return card('History',

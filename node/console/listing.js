@@ -12,7 +12,7 @@ import { eventLink, href, subjectLink } from './routes.js';
 /** @typedef {{newest: ListedEvent, first_ms: number, count: number}} Repeats The events of one row. */
 
 export const EVENT_COLUMNS = ['Time', 'Severity', 'Event', 'Subject', 'Producer', 'Tenant', 'Count'];
-const APPLIED = ['event.applied', 'agent.applied'];
+const APPLIED = ['event.applied', 'agent.applied', 'verdict.recorded'];
 
 /**
  * Adds an event to the row of the events that differ from it only in time, labels and payload, and moves that row to the end.

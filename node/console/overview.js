@@ -6,7 +6,7 @@ import { barChart } from './charts.js';
 import { clipped, h, isolated } from './dom.js';
 import { HOUR_MS, clock, number, plural, relative, short } from './format.js';
 import { REFRESH_MS, healthSummary, readCluster } from './health.js';
-import { proposalsCard } from './history.js';
+import { pendingCard } from './history.js';
 import { card, failedProof, figure, lead, note, nowrap, refusalBox, table, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 import { rangeLinks, timeRange } from './range.js';
@@ -151,6 +151,6 @@ export function overviewPage(view) {
       countCards(security),
       silentCard(security.fleet),
       card('Newest rules', newestRules(rules)),
-      !(history instanceof ApiError) && proposalsCard(history.changes));
+      !(history instanceof ApiError) && pendingCard(history.changes));
   }, REFRESH_MS);
 }

@@ -3,10 +3,10 @@
 import { ApiError } from './api.js';
 import { ACTION_TONES, completeness, failedPage, proven, rulesTable, scopeName, severity, switchNotice } from './badges.js';
 import { scoreChart } from './charts.js';
-import { falsePositiveCommand, liftCommand } from './commands.js';
+import { falsePositiveCommand, liftCommand, takeBackCommand } from './commands.js';
 import { h, isolated, quoted } from './dom.js';
 import { HOUR_MS, clock, duration, listed, msOf, percent, plural, relative, short } from './format.js';
-import { historyCard, isSameRule, periods, proposalsCard } from './history.js';
+import { historyCard, isSameRule, pendingCard, periods } from './history.js';
 import { card, lead, linkButton, note, nowrap, table } from './parts.js';
 import { lookedUp } from './proof.js';
 import { eventLink, href } from './routes.js';
@@ -25,7 +25,6 @@ const STATES = { deny: 'blocked', quarantine: 'in quarantine', allow: 'allowed',
 const EXCEPTIONS_MAX = 8;
 /** The page offers commands for three rules and three findings. The page of an event has the command for that event. */
 const COMMANDS_MAX = 3;
-const VERDICTS = { confirmed: 'confirmed', refuted: 'refuted', false_positive: 'false positive' };
 
 /**
  * Returns the conclusion and the sentences below it.
@@ -50,20 +49,15 @@ function conclusion(subject, tenant, past) {
   const hasHole = exceptions.some(({ scope }) => scope.startsWith(`${effective.scope}/`));
   const scope = effective.scope === '*' && exceptions.length > 0
     ? `all but ${plural(exceptions.length, unit)}` : `${hasHole ? 'a part of ' : ''}${scopeName(effective.scope)}`;
-  const end = effective.origin === 'score' ? 'while its score stays high' : `until ${clock(effective.expires_at, 'minutes')}`;
   const since = past.findLast((period) => isSameRule(period.rule, effective) && period.to >= msOf(effective.expires_at))?.from ?? Infinity;
   return [
-    [name, ` is ${STATES[effective.action]} for ${scope} ${end}.`],
+    [name, ` is ${STATES[effective.action]} for ${scope} until ${clock(effective.expires_at, 'minutes')}.`],
     [
       others,
       wider && `The rule covers ${effective.kind} ${effective.value}. `,
       `The rule dates from ${clock(effective.made_at)}, and ${msOf(effective.expires_at) > Date.now() ? 'expires' : 'expired'} ${relative(effective.expires_at)}. `,
       since < msOf(effective.made_at) && `The node reports renewals since ${clock(since)}. `,
-      {
-        score: 'The chain renews it until the score falls below the lower threshold, or too few producers agree.',
-        policy: ['The cause is ', isolated(effective.reason), '.'],
-        requested: 'An operator requested it.',
-      }[effective.origin],
+      effective.origin === 'policy' ? ['The cause is ', isolated(effective.reason), '.'] : 'An operator requested it.',
     ],
   ];
 }
@@ -73,18 +67,15 @@ function rulesOf({ rule, other_rules }) {
   return rule ? [rule, ...other_rules] : other_rules;
 }
 
-/** Returns the stretches of the chart in which a rule stood, stands, or will be renewed. @param {Explained} subject @param {Period[]} past */
+/** Returns the stretches of the chart in which a rule stood or stands. @param {Explained} subject @param {Period[]} past */
 function bands(subject, past) {
-  const [now_ms, lift_ms] = [subject.as_of.time, subject.scores[0].below_lift_at].map(msOf);
+  const now_ms = msOf(subject.as_of.time);
   const band = (/** @type {Period} */ { rule, from, to }, /** @type {string} */ look, /** @type {string} */ text) =>
     ({ from, to, kind: `${ACTION_TONES[rule.action]} ${look}`, label: `${rule.action} for ${scopeName(rule.scope)}${text}` });
   return [
     ...past.map((period) => band({ ...period, to: Math.min(period.to, now_ms) }, 'past', ', as the node reports it')),
-    ...rulesOf(subject).flatMap((rule) => [
-      band({ rule, from: msOf(rule.made_at), to: msOf(rule.expires_at) }, 'standing', ` until ${clock(rule.expires_at, 'minutes')}`),
-      ...(rule.origin === 'score' && lift_ms > msOf(rule.expires_at)
-        ? [band({ rule, from: msOf(rule.expires_at), to: lift_ms }, 'expected', `, renewed at most until about ${clock(lift_ms, 'minutes')}`)] : []),
-    ]),
+    ...rulesOf(subject).map((rule) =>
+      band({ rule, from: msOf(rule.made_at), to: msOf(rule.expires_at) }, 'standing', ` until ${clock(rule.expires_at, 'minutes')}`)),
   ];
 }
 
@@ -92,8 +83,8 @@ function bands(subject, past) {
 function scoreCard(subject, periodsBefore) {
   const [score] = subject.scores;
   if (!score?.findings.length) return card('Score', h('p', {}, 'This score has no finding.'));
-  const { tenant, curve, findings, score_bp, deny_bp, lift_bp, below_deny_at, below_lift_at, half_life_ms, folded } = score;
-  const heading = h('h2', {}, tenant === '*' ? 'Joint score' : ['Score for tenant ', quoted(tenant)]);
+  const { tenant, curve, findings, score_bp, producers, half_life_ms } = score;
+  const heading = h('h2', {}, 'Score for tenant ', quoted(tenant));
   const now_ms = msOf(subject.as_of.time);
   /** @type {Point[]} */
   const samples = curve.map((one) => [msOf(one.time), one.score_bp]);
@@ -102,37 +93,24 @@ function scoreCard(subject, periodsBefore) {
   const from = Math.max(now_ms - 12 * HOUR_MS, Math.min(now_ms, ...times, ...marked.map((one) => one.from)) - HOUR_MS);
   const past = samples.filter(([time]) => from <= time && time <= now_ms);
   const dots = past.filter(([time]) => times.includes(time));
-  const crossing = below_deny_at ?? below_lift_at;
-  const forecast = crossing === null ? `The weight of a finding halves every ${duration(half_life_ms)}.`
-    : `If no event arrives, it falls below ${percent(below_deny_at === null ? lift_bp : deny_bp)} at ${clock(crossing, 'minutes')}.`;
-  const summary = `The score is ${percent(score_bp)}. ${forecast}`;
+  const summary = `The score is ${percent(score_bp)}, and ${plural(producers, 'producer counts', 'producers count')}.`;
   return card(null, heading,
     scoreChart({ label: `The score until 12 hours from now. ${summary}`, from, to: now_ms + 12 * HOUR_MS, top: 10_000, format: percent }, {
       past,
       forecast: [[now_ms, score_bp], ...samples.filter(([time]) => time > now_ms)],
       dots,
-      thresholds: [{ value: deny_bp, label: `the score blocks from ${percent(deny_bp)}` }, { value: lift_bp, label: `and lifts below ${percent(lift_bp)}` }],
       bands: marked,
     }),
     h('ul', { class: 'legend' }, marked.filter(({ kind }) => !kind.endsWith('past')).map(({ kind, label }) => h('li', { class: kind }, isolated(label)))),
-    h('p', {}, summary, rulesOf(subject).some(({ origin }) => origin !== 'score') && ' The rules of policies and operators apply at any score.'),
-    note('The curve follows from the findings, with their present verdicts. The dashed part assumes that no event arrives.',
-      ' The thresholds are those of the chain, and a policy can set others.',
-      periodsBefore.length > 0 && ' The node reports the rules of the past, without proof.',
-      folded && ' Older findings have left the list, so the past may have been higher.'));
+    h('p', {}, summary, ` The weight of a finding halves every ${duration(half_life_ms)}. Policies decide whether a score leads to a rule.`),
+    note('The score keeps only the strongest finding of each producer, so the past may have been higher. The dashed part assumes that no event arrives.',
+      periodsBefore.length > 0 && ' The node reports the rules of the past, without proof.'));
 }
 
-/** @param {Finding} finding @param {Finding[]} findings @returns {Content} */
-function weight({ at, current_bp, counted, verdict, producer, producer_name }, findings) {
+/** @param {Finding} finding @returns {Content} */
+function weight({ at, current_bp, counted }) {
   if (!at) return h('span', { class: 'muted' }, 'not in this score');
-  const remarks = [verdict && VERDICTS[verdict]];
-  if (counted === false && current_bp) {
-    const name = typeof producer_name === 'string' ? producer_name : 'its producer';
-    const isOutweighed = findings.some((one) => one.counted && one.producer === producer);
-    remarks.push(isOutweighed ? `not counted: ${name} has a stronger finding` : 'not counted');
-  }
-  const remark = remarks.filter(Boolean).join('; ');
-  return [nowrap(percent(current_bp)), remark && h('span', { class: 'muted' }, `, ${remark}`)];
+  return [nowrap(percent(current_bp)), !counted && h('span', { class: 'muted' }, ', too weak for its producer to count')];
 }
 
 /** @param {Finding} finding */
@@ -141,37 +119,33 @@ function findingLink({ event, title, type }) {
 }
 
 /** Lists the events that the rules cite, and then the other findings. @param {Explained} subject */
-function findingsCard({ findings, evidence, rule: effective, scores }) {
-  const agreed = scores[0]?.corroboration;
+function findingsCard({ findings, evidence }) {
   const rows = (/** @type {Finding[]} */ chosen) => table(FINDING_COLUMNS, chosen.map((finding) => [
     nowrap(clock(finding.at ?? finding.decided_at)),
     findingLink(finding),
     severity(finding.severity_id ?? null),
     finding.producer && lookedUp(finding.producer_name ?? short(finding.producer, 8)),
     isolated(finding.tenant ?? 'unknown'),
-    weight(finding, findings),
+    weight(finding),
   ]));
   const others = findings.filter((one) => !evidence.includes(one));
-  const [counted, idle] = [others.filter((one) => one.counted !== false), others.filter((one) => one.counted === false)];
   return card(evidence.length > 0 ? 'Why' : 'Findings',
     evidence.length > 0 && rows(evidence),
-    counted.length > 0 && [evidence.length > 0 && h('h3', {}, 'Further findings in the score, which no rule cites'), rows(counted)],
-    idle.length > 0 && h('details', {}, h('summary', {}, `${plural(idle.length, 'finding')} not counted`), rows(idle)),
-    agreed && agreed.producers > 0 && (effective?.origin ?? 'score') === 'score' && note(
-      `${plural(agreed.producers, 'producer')} of ${plural(agreed.tenants, 'tenant')} ${agreed.producers === 1 ? 'gives' : 'give'} `,
-      `${plural(agreed.points, 'point')} of corroboration, and an automatic rule needs ${agreed.needed}. `,
-      agreed.alone && 'One producer may block alone. ',
-      'Only the strongest finding of each producer counts.'));
+    others.length > 0 && [evidence.length > 0 && h('h3', {}, 'Further findings in the score, which no rule cites'), rows(others)]);
 }
 
 /** @param {Explained} subject */
 function commandsCard(subject) {
   const { findings, evidence } = subject;
   const rules = rulesOf(subject);
-  const open = [...new Set([...evidence, ...findings.filter((one) => one.counted)])].filter((one) => one.at && !one.verdict);
-  return rules.length + open.length > 0 && card('If this is wrong',
+  const caused = rules.find(({ cause }) => cause);
+  // A verdict on an operator's request changes nothing.
+  const isCited = (/** @type {Finding} */ { event }) => rules.some(({ origin, rests_on }) => origin === 'policy' && rests_on.includes(event));
+  const refutable = [...new Set([...evidence.filter(isCited), ...findings])];
+  return rules.length + refutable.length > 0 && card('If this is wrong',
+    caused && [note(isolated(`End the block for ${scopeName(caused.scope)}, and mark its events as false positives:`)), takeBackCommand(caused)],
     rules.slice(0, COMMANDS_MAX).map((rule) => [note(isolated(`Lift the ${rule.action} rule for ${scopeName(rule.scope)}:`)), liftCommand(rule)]),
-    open.slice(0, COMMANDS_MAX).map((finding) => [note('Mark ', findingLink(finding), ' as a false positive:'), falsePositiveCommand(finding.event)]));
+    refutable.slice(0, COMMANDS_MAX).map((finding) => [note('Mark ', findingLink(finding), ' as a false positive:'), falsePositiveCommand(finding.event)]));
 }
 
 /** @param {View} view */
@@ -198,11 +172,11 @@ export function subjectPage(view) {
       const look = name === subject.scores[0]?.tenant ? { class: 'button primary', 'aria-current': 'true' } : { class: 'button' };
       return h('a', { ...look, href: href(['subject', subject.kind, subject.value], { tenant: name }) }, isolated(text));
     };
-    const choices = subject.scores.map(({ tenant: name }) => choice(name, name === '*' ? 'joint score' : name));
+    const choices = subject.scores.map(({ tenant: name }) => choice(name, name));
     view.show(
       lead(heading, h('p', {}, reason, reason && ' ', completeness(result)), proven(result)),
       switchNotice(subject.kill_switches, ' about this subject'),
-      proposalsCard(changes),
+      pendingCard(changes),
       subject.findings.length + (subject.evidence?.length ?? 0) > 0 && findingsCard(subject),
       choices.length > 1 && h('div', { class: 'actions' }, h('span', { class: 'muted' }, 'Score of tenant:'), choices),
       scoreCard(subject, past),

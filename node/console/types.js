@@ -116,7 +116,7 @@
 /**
  * A finding of a score, or another event that a rule cites. Only the first findings of a page get a lookup of their event.
  * @typedef {Partial<import('answers').Finding> & {event: string, decided_at?: string, type?: Lookup, title?: string|null,
- *   severity_id?: number}} Finding
+ *   severity_id?: number, tenant?: string}} Finding
  */
 
 /** @typedef {import('answers').Subject & {findings: Finding[], evidence: Finding[]}} Explained `evidence` has the first events that the rules cite. */

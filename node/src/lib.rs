@@ -11,6 +11,7 @@
 //! | `local`, `bench`, `produce` | local clusters, the load generator, and an in-process producer |
 //! | `presets` | the policies of the gateway's presets |
 
+mod admin;
 mod bench;
 mod cli;
 pub mod local;

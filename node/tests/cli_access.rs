@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use cybermesh_e2e::launch;
-use cybermesh_proto::genesis::Reach;
 use cybermesh_server::home::{FirstClient, NodePlan, ProducerPlan};
 use cybermesh_support::Wait;
 use serde_json::{Value, json};
@@ -27,8 +26,7 @@ impl Cluster {
     pub(crate) fn start() -> Self {
         let mut plan = launch::plan(4, &[("access.token_replaces_certificate", "true")]);
         plan.nodes = plan.nodes.into_iter().map(NodePlan::with_public_api).collect();
-        plan.producers =
-            vec![ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector("det-1", "acme") }];
+        plan.producers = vec![ProducerPlan::detector("det-1", "acme")];
         plan.operator_tenant = Some("acme".into());
         plan.first_client = FirstClient::Certificate;
 
@@ -176,7 +174,7 @@ fn signer_begins_above_the_numbers_of_the_chain(cluster: &mut Cluster) {
     let first = BufReader::new(stderr)
         .lines()
         .map(Result::unwrap)
-        .find(|line| !line.contains("gateway_started"))
+        .find(|line| !line.contains("gateway_started") && !line.contains("gateway_no_policy"))
         .unwrap();
     assert!(first.contains("gateway_signing") && first.contains(r#""next_seq":2"#), "{first}");
 }
@@ -326,6 +324,7 @@ fn mistakes_change_nothing(cluster: &Cluster) {
         (5, "auth register new --ca missing.key --role viewer --tenant acme"),
         (2, "auth renew cert:alice"),
         (2, "auth register new --role producer --tenant * --signs"),
+        (2, "auth register new --role producer --tenant acme --signs --group a,b,c,d,e,f,g,h,i"),
         (5, "auth revoke key:firewal"),
         (5, "authz grant key:firewal --role viewer --tenant acme"),
         (2, "authz role create viewer --permissions chain"),

@@ -81,7 +81,7 @@ fn mistake_in_a_file_gets_its_line_and_a_caret() {
 #[test]
 fn failing_test_ends_with_1_and_stops_add_before_it_connects() {
     let workspace = workspace_with(SSH);
-    assert_eq!(workspace.json(&["policy", "validate", "ssh.yaml"])["policy_rules"], 2);
+    assert_eq!(workspace.json(&["policy", "validate", "ssh.yaml"])["clauses"], 2);
     assert_eq!(workspace.json(&["policy", "test", "ssh.yaml"])["result"], "1 of 1 test passed");
 
     let workspace = workspace_with(&SSH.replace("count: 2", "count: 3"));
@@ -206,7 +206,7 @@ fn shadow_counts_and_enabled_policy_blocks(cluster: &Cluster) {
     assert_eq!(unused, ["(each) – low", "(each) 0 any", "(all) 0 any"]);
     send(cluster, 3);
     let counters = json!([cluster.read("rule explain 203.0.113.7 --scope acme")["rows"][0]]);
-    assert_eq!(table(&counters, &["policy", "policy_rule", "counted"]), ["acme/ssh guessing 1 of 2"]);
+    assert_eq!(table(&counters, &["policy", "clause", "counted"]), ["acme/ssh guessing 1 of 2"]);
     (4..=5).for_each(|seq| send(cluster, seq));
     cluster.exits(2, &format!("policy add ssh.yaml --shadow {TWO_KEYS}"));
     let shown = cluster.ok("policy show acme/ssh");

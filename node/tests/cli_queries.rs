@@ -72,7 +72,10 @@ async fn an_event_is_sent_explained_and_proven_offline() {
         elsewhere["summary"], "ip 203.0.113.7 is not blocked",
         "the rule binds only the producer's tenant, and not all tenants"
     );
-    assert!(elsewhere["why"].as_str().unwrap().contains("each tenant has its own score"), "{elsewhere}");
+    assert!(
+        elsewhere["why"].as_str().unwrap().contains("only an operator makes a rule for all"),
+        "{elsewhere}"
+    );
     let score = &answer(here, &["state", "show", "ip", "203.0.113.7"]).await["score"];
     assert_eq!(
         (&score["tenant"], &score["findings"][0]["event"]),
@@ -83,10 +86,8 @@ async fn an_event_is_sent_explained_and_proven_offline() {
         assert_eq!(absent.status.code(), Some(5), "{tenant} has no score");
     }
     let why = read(here, "event why event.bin").await;
-    assert_eq!(
-        (why["outcome"].as_str(), why["verdict"].as_str()),
-        (Some("event.applied"), Some("no analyst has judged it"))
-    );
+    assert_eq!(why["outcome"], "event.applied");
+    assert!(why["weighs"].as_str().unwrap().contains("% in its subject's score of"), "{why}");
 
     answer(here, &["receipt", "save", &id, "--out", "event.cmr"]).await;
     let genesis = chain.to_string();
@@ -98,11 +99,9 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!(rules["rules"][0]["action"], "deny");
     assert!(rules["as_of"]["height"].as_u64().unwrap() >= sent["height"].as_u64().unwrap(), "{rules}");
     assert_eq!(answer(here, &["rule", "list", "--tenant", "acme"]).await["rules"], rules["rules"]);
-    for proven in [&rules, &rule, &other] {
-        assert!(
-            proven["as_of"]["all_tenants"] == true && proven["as_of"]["unproven"][0].is_null(),
-            "{proven}"
-        );
+    for (proven, unproven) in [(&rules, &[][..]), (&rule, &["rule.title"]), (&other, &["rule.title"])] {
+        assert_eq!(proven["as_of"]["all_tenants"], true, "{proven}");
+        assert_eq!(proven["as_of"]["unproven"], Value::from(unproven), "{proven}");
     }
     for command in [&["rule", "list"][..], &["rule", "explain", "203.0.113.7"]] {
         let unknown = run(here, &[command, &["--tenant", "another"]].concat()).await;
@@ -110,7 +109,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     }
 }
 
-fn detector_keys() -> KeySet {
+pub fn detector_keys() -> KeySet {
     let seeds = [Algorithm::Ed25519, Algorithm::MlDsa44].map(|algorithm| seed("det-1", algorithm));
     KeySet::from_seeds(KeyRole::Producer, Algorithm::MlDsa44, |nth| seeds[nth]).unwrap()
 }

@@ -105,7 +105,7 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
     assert!(ask(&explain).await["last_rule"].as_str().unwrap().contains("; expired at "));
 
     let history = ask(&format!("rule history {EVE}")).await;
-    let story = ["expired –", "renewed bob", "made alice", "lifted alice", "made the score of its subject"];
+    let story = ["expired –", "renewed bob", "made alice", "lifted alice", "made policy */trusted"];
     assert_eq!(rows(&history, "rows", &["change", "by"]), story);
     assert_eq!(json("rule history").await["changes"][3]["event"], lift.identity().unwrap().to_string());
     assert!(

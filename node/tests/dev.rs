@@ -3,6 +3,7 @@
 mod agent_faults;
 mod agents;
 mod backups;
+mod corrections;
 mod dead_letters;
 mod encryption;
 mod four_commands;
@@ -10,8 +11,8 @@ mod gateway_http;
 mod gateway_policies;
 mod gateway_secrets;
 mod monitoring;
+mod pending_rules;
 mod person_commands;
-mod proposals;
 mod questions;
 mod security_metrics;
 mod tokens;
@@ -62,6 +63,12 @@ impl Dev {
 
     fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join("cluster").join(name)
+    }
+
+    /// Opens a key of acme, whose numbers begin at 1.
+    fn producer(&self, file: &str) -> Producer {
+        let keys = open_keys::<SetupError>(&self.path(file), || panic!("the key is not encrypted")).unwrap();
+        Producer::new(keys, "cybermesh", "acme")
     }
 
     /// Runs a command and returns its JSON result or error.
@@ -135,10 +142,7 @@ fn of_case(event: Event, correlation_id: &str) -> Event {
 #[test]
 fn dead_letters_are_listed_inspected_and_retried() {
     let dev = Dev::start();
-    let keys =
-        open_keys::<SetupError>(&dev.path("producers/edge-1.key"), || panic!("the key is not encrypted"))
-            .unwrap();
-    let mut producer = Producer::new(keys, "cybermesh", "acme");
+    let mut producer = dev.producer("producers/edge-1.key");
     let ahead = producer.sign(of_case(finding("198.51.100.1", 1_800_000), "redriven")).unwrap();
     let valid = producer.sign(finding("198.51.100.2", 0)).unwrap();
     let mut forged = valid.clone();
@@ -323,7 +327,11 @@ fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
         let mut gateway = command.env_clear().stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(gateway.stderr.take().unwrap()).lines().map(Result::unwrap);
         let first = log
-            .find(|line| line.contains("gateway_") && !line.contains("gateway_started"))
+            .find(|line| {
+                line.contains("gateway_")
+                    && !line.contains("gateway_started")
+                    && !line.contains("gateway_no_policy")
+            })
             .unwrap_or_default();
         gateway.kill().unwrap();
         gateway.wait().unwrap();
@@ -374,6 +382,17 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     for name in words.filter(|word| word.starts_with("cybermesh:")) {
         assert!(queries.contains(&format!("record: {name}\n")), "rules.yml does not record {name}");
     }
+    bench_reads_the_cpu_time_of_nodes_without_their_process_ids(&dev);
+}
+
+fn bench_reads_the_cpu_time_of_nodes_without_their_process_ids(dev: &Dev) {
+    let mut endpoints = dev.endpoints.clone();
+    endpoints.nodes.iter_mut().for_each(|node| node.pid = None);
+    endpoints.write(&dev.path("")).unwrap();
+
+    let answer = dev.line("bench --keys producers/mail-1.key --rate 10 --seconds 1");
+    let expected = ["node-1", "node-2", "node-3", "node-4", "this program"];
+    assert_eq!(agents::column(&answer, "processes", "process"), expected);
 }
 
 #[test]

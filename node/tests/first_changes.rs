@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
+use cybermesh_server::home::Home;
 use cybermesh_support::{Wait, reserve_ports};
 
 use crate::common::Workspace;
@@ -25,9 +26,18 @@ fn new_chain_gets_its_policies_and_logs_a_refused_change_as_an_error() {
     fs::write(folder.join("own.yaml"), OWN).unwrap();
     let port = reserve_ports();
     let init = format!(
-        "init --dir net --port {port} --open-keys --producer sensor --tenant acme --policy sshd --policy own.yaml"
+        "init --dir net --port {port} --open-keys --producer sensor:suricata,sshd --tenant acme \
+         --protect ip=192.0.2.1 --policy sshd --policy own.yaml"
     );
+    let mut mistyped = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+    let refused =
+        mistyped.args(init.replace("2.1", "2.0/24").split(' ')).current_dir(folder).output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("would protect nothing"));
     workspace.json(&Vec::from_iter(init.split(' ')));
+    let genesis = Home::open(&folder.join("net/node-1"), &[]).unwrap().genesis;
+    let sensor = genesis.genesis().registry.iter().find(|key| key.subject.as_str() == "sensor").unwrap();
+    assert_eq!(Vec::from_iter(sensor.groups.iter().map(ToString::to_string)), ["sshd", "suricata"]);
+
     let start = |home: &str, log: Stdio| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         command.args(["start", "--home", home, "--set", "storage.reserve_mib=256"]).current_dir(folder);
@@ -40,7 +50,7 @@ fn new_chain_gets_its_policies_and_logs_a_refused_change_as_an_error() {
         let list = workspace.run(&["policy", "list"], &[("CYBERMESH_HOME", "net")]);
         let list = String::from_utf8(list.stdout).unwrap();
         let waiting = fs::read_dir(folder.join("net/node-1/first-changes")).unwrap().count();
-        if list.contains("*/ssh") && list.contains("acme/own") && waiting == 0 {
+        if ["*/protected", "*/ssh", "acme/own"].iter().all(|policy| list.contains(policy)) && waiting == 0 {
             break;
         }
         wait.pause(format_args!("{waiting} files wait: {list}"));

@@ -15,9 +15,9 @@ use cybermesh_api::pb::node_server::{Node as Service, NodeServer};
 use cybermesh_client::{Channels, Client, ClientError, Cluster};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::subject::Subject;
-use cybermesh_proto::ChainId;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{ChainId, Code, Refusal};
 use cybermesh_service::Exit;
 use prost::Message;
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,19 +25,21 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::cli_queries::{detector_keys, folder, run};
 use crate::test_node::{Node, endpoint_at, serve_grpc};
 use forged_heights::{Pages, StreamForgery};
 
 /// A change to the bytes of a reply.
 type Forgery = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;
 
-/// Forwards every call to the node, and applies the current forgery to the reply.
+/// Forwards every read to the node, and applies the current forgery to the reply.
 #[derive(Clone)]
 struct ForgingProxy {
     channel: Channel,
     node: NodeClient<Channel>,
     forgery: Arc<Mutex<Option<Forgery>>>,
     heights: Arc<Mutex<Option<StreamForgery>>>,
+    withheld: Arc<Mutex<Vec<pb::SubmitRequest>>>,
 }
 
 impl ForgingProxy {
@@ -66,6 +68,12 @@ macro_rules! forward_calls {
             $(async fn $call(&self, request: Request<pb::$request>) -> Result<Response<pb::$reply>, Status> {
                 self.tamper(self.node.clone().$call(request.into_inner()).await?)
             })+
+
+            /// Keeps the item, and claims that its number is used.
+            async fn submit(&self, request: Request<pb::SubmitRequest>) -> Result<Response<pb::SubmitReply>, Status> {
+                self.withheld.lock().unwrap().push(request.into_inner());
+                Err(cybermesh_api::status::from_refusal(&Refusal::new(Code::EventSeqUsed, "made up")))
+            }
 
             /// Forges only the last piece.
             async fn snapshot(
@@ -127,7 +135,6 @@ forward_calls! {
     rows: RowsRequest => RowsReply,
     subtree: SubtreeRequest => SubtreeReply,
     item: ItemRequest => ItemReply,
-    submit: SubmitRequest => SubmitReply,
     audit_leaves: AuditLeavesRequest => AuditLeavesReply,
     node_log: NodeLogRequest => NodeLogReply,
     identity: IdentityRequest => IdentityReply,
@@ -138,6 +145,7 @@ struct ProxiedClient {
     client: Client,
     forgery: Arc<Mutex<Option<Forgery>>>,
     heights: Arc<Mutex<Option<StreamForgery>>>,
+    withheld: Arc<Mutex<Vec<pb::SubmitRequest>>>,
     _stop: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -149,11 +157,13 @@ impl ProxiedClient {
             Channel::from_shared(format!("http://{}", endpoint.grpc)).unwrap().connect().await.unwrap();
         let forgery = Arc::new(Mutex::new(None));
         let heights = Arc::new(Mutex::new(None));
+        let withheld = Arc::default();
         let proxy = ForgingProxy {
             node: NodeClient::new(channel.clone()),
             channel,
             forgery: Arc::clone(&forgery),
             heights: Arc::clone(&heights),
+            withheld: Arc::clone(&withheld),
         };
         // `TCP_NODELAY` keeps the hundreds of small replies fast.
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap().with_nodelay(Some(true));
@@ -166,7 +176,7 @@ impl ProxiedClient {
         );
         let client =
             Client::connect(&Channels::default(), &endpoint_at(&address), node.chain_id()).await.unwrap();
-        Self { address, client, forgery, heights, _stop: stop }
+        Self { address, client, forgery, heights, withheld, _stop: stop }
     }
 
     fn forge(&self, forgery: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) {
@@ -193,7 +203,10 @@ macro_rules! assert_bit_flips_harmless {
         for step in 0..$steps {
             $proxied.forge(move |bytes: &mut Vec<u8>| {
                 let at = bytes.len() * step / $steps;
-                bytes[at] ^= 1 << (step % 8);
+                // A forged epoch makes the client ask for later epochs, and that reply is empty.
+                if let Some(byte) = bytes.get_mut(at) {
+                    *byte ^= 1 << (step % 8);
+                }
             });
             match $ask.await {
                 Ok(answer) => assert_eq!(answer, honest, "after bit {step}"),
@@ -415,4 +428,19 @@ async fn snapshot_with_a_forged_row_is_not_saved() {
         Command::new(env!("CARGO_BIN_EXE_cybermesh")).args(save).current_dir(&folder).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("snapshot.false"), "{output:?}");
     assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_lies_about_a_used_number_gets_only_one_signed_command() {
+    let node = node_with_blocks();
+    let proxied = ProxiedClient::new(&node).await;
+    let home = folder(&proxied.address, node.chain_id());
+    let passphrase = "four words at least";
+    cybermesh_keys::write_key_file(&home.path().join("own.key"), &detector_keys(), passphrase).unwrap();
+    std::fs::write(home.path().join("words"), passphrase).unwrap();
+
+    let line = "rule deny 198.51.100.7 --reason test --key own.key --passphrase-file words";
+    let output = run(home.path(), &Vec::from_iter(line.split(' '))).await;
+    assert!(String::from_utf8_lossy(&output.stderr).contains("event.seq_used"), "{output:?}");
+    assert_eq!(proxied.withheld.lock().unwrap().len(), 1);
 }

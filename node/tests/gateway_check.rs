@@ -119,7 +119,10 @@ fn unsorted_log_is_replayed_at_its_own_times() {
         (&json!("ip 203.0.113.2"), &json!("Failed SSH login as eve"))
     );
     assert!(row["first"].as_str().unwrap().contains("10:04:00"), "{row}");
-    assert!(row["reason"].as_str().unwrap().contains("*/ssh, rule brute-force: 5 events in 240 s"), "{row}");
+    assert!(
+        row["reason"].as_str().unwrap().contains("*/ssh, clause brute-force: 5 events in 240 s"),
+        "{row}"
+    );
 }
 
 #[test]
@@ -139,6 +142,15 @@ fn policy_file_of_a_tenant_replaces_those_of_the_presets() {
     let answer = check("--sshd log --policy own.yaml", &[("log", &log), ("own.yaml", &policy)]);
     let [row] = &answer["subjects"].as_array().unwrap()[..] else { panic!("{answer}") };
     assert_eq!((&row["action"], &row["subject"]), (&json!("quarantine"), &json!("ip 203.0.113.1")));
+}
+
+#[test]
+fn policy_for_another_group_acts_only_with_that_group() {
+    let clause = r#"{name: all, condition: '"edge" in producer.groups', action: block, for: 1h}"#;
+    let policy = format!("policy: {{name: own, version: 1, tenant: acme, rules: [{clause}]}}");
+    let files = [("log", &*failures("203.0.113.1", &[0])), ("own.yaml", &policy)];
+    assert_eq!(check("--sshd log --policy own.yaml", &files)["subjects"], json!([]));
+    assert_eq!(check("--sshd log --policy own.yaml --group edge", &files)["subjects"][0]["action"], "block");
 }
 
 #[test]

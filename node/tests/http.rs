@@ -228,7 +228,7 @@ async fn a_streamed_record_is_proven_by_the_decision_of_its_height() {
     assert_eq!(record.height, decision.height.get());
     check_in_outbox(&record, &decision.outbox).unwrap();
     let (streamed, stored) = (&records[0].1["rule"], get(address, "/v1/rules").await.1);
-    assert_eq!((&streamed["lifted"], &streamed["origin"]), (&false.into(), &"score".into()));
+    assert_eq!((&streamed["lifted"], &streamed["origin"]), (&false.into(), &"policy".into()));
     assert_eq!(*streamed, stored["rules"][0]);
 }
 
@@ -375,7 +375,7 @@ async fn posted_events_are_applied_and_appear_in_the_timeline_of_their_case() {
     assert_eq!([&first, &second].map(|page| page["events"][0]["event"]["seq"].clone()), [1, 2]);
     assert_eq!(second["next_page_token"], Value::Null);
     let findings = &get(address, "/v1/state/ip/203.0.113.7").await.1["score"]["findings"];
-    assert_eq!(findings[0]["verdict"], Value::Null);
+    assert_eq!(findings[0]["event"], events[0].identity().unwrap().to_string());
 }
 
 #[tokio::test(flavor = "multi_thread")]

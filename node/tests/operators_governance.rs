@@ -2,10 +2,11 @@
 
 use std::fs;
 
-use crate::common::Workspace;
 use cybermesh_keys::Fast;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::{Administrators, SignedGovernance};
+
+use crate::common::Workspace;
 
 const ADMIN: [&str; 3] = [
     "cluster/administrators/admin-1.key",
@@ -68,7 +69,7 @@ fn two_of_three_signatures_are_valid_in_any_order() {
 #[test]
 fn signing_twice_counts_once() {
     let workspace = Workspace::new();
-    workspace.propose(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
+    workspace.propose(&["gov", "propose", "change-parameters", "rules_max=9000"], "a.gov");
     workspace.json(&["gov", "sign", "a.gov", "--key", ADMIN[0]]);
     workspace.json(&["gov", "sign", "a.gov", "--key", ADMIN[0]]);
     assert_eq!(workspace.decoded("a.gov").signers().len(), 1);
@@ -78,7 +79,7 @@ fn signing_twice_counts_once() {
 #[test]
 fn signature_of_a_non_administrator_is_refused() {
     let workspace = Workspace::new();
-    workspace.propose(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
+    workspace.propose(&["gov", "propose", "change-parameters", "rules_max=9000"], "a.gov");
     let node = workspace.fails(&["gov", "sign", "a.gov", "--key", "cluster/node-1/keys/validator.key"], &[]);
     assert_eq!(node.0, 2);
     workspace.json(&["keys", "create", "other.key", "--role", "administrator", "--open-keys"]);
@@ -94,7 +95,7 @@ fn a_proposal_that_breaks_a_rule_is_not_written() {
         ["--reason", "a test", "--until-height", "1000", "--genesis", &workspace.genesis(), "--out", "a.gov"];
     let propose = |change: &[&str]| workspace.fails(&[&["gov", "propose"], change, &terms].concat(), &[]);
     assert_eq!(propose(&["change-validators"]).2, "governance.field");
-    assert_eq!(propose(&["change-parameters", "lift_score=1", "lift_score=2"]).2, "governance.field");
+    assert_eq!(propose(&["change-parameters", "rules_max=1", "rules_max=2"]).2, "governance.field");
     workspace.json(&["keys", "create", "det-9.key", "--open-keys"]);
     workspace.json(&["keys", "create", "ops.key", "--role", "service", "--open-keys"]);
     for (change, named) in [
@@ -104,8 +105,8 @@ fn a_proposal_that_breaks_a_rule_is_not_written() {
         (&format!("amend-key {}", "ab".repeat(32)), "at least one --type"),
         ("amend-key det-9.key.pub --type anomaly", "--type anomaly"),
         ("amend-key det-9.key.pub --type * --standing-bp 10001", "--standing-bp"),
-        ("change-parameters deny_scor=7000", "deny_scor is not a parameter"),
-        ("change-parameters corroboration=2", "corroboration=2 is out of bounds"),
+        ("change-parameters rules_ma=7000", "rules_ma is not a parameter"),
+        ("change-parameters weight_floor=0", "weight_floor=0 is out of bounds"),
     ] {
         let (exit, line, _) = propose(&change.split(' ').collect::<Vec<_>>());
         assert!(exit == 2 && line.contains(named), "{change}: {line}");
@@ -132,7 +133,9 @@ fn every_other_change_can_be_proposed() {
         change(&["gov", "propose", "renew-key", "old.key.pub", "new.key.pub"]),
         Action::RenewKey(_)
     ));
-    assert!(matches!(change(&["gov", "propose", "revoke-key", "old.key.pub"]), Action::RevokeKey(_)));
+    let revoke = ["gov", "propose", "revoke-key", "old.key.pub", "--stolen"];
+    assert!(matches!(change(&revoke[..4]), Action::RevokeKey(key) if !key.stolen));
+    assert!(matches!(change(&revoke), Action::RevokeKey(key) if key.stolen));
     let amend = ["gov", "propose", "amend-key", "old.key.pub", "--type", "Anomaly.*", "--standing-bp", "1"];
     assert!(matches!(change(&amend), Action::AmendKey(key) if key.standing_bp == 1));
     let members =
@@ -156,8 +159,8 @@ fn producer_key_is_refused_as_administrator() {
 #[test]
 fn sign_with_the_id_of_another_proposal_is_refused() {
     let workspace = Workspace::new();
-    workspace.propose(&["gov", "propose", "change-parameters", "deny_score=9000"], "a.gov");
-    workspace.propose(&["gov", "propose", "change-parameters", "deny_score=1000"], "b.gov");
+    workspace.propose(&["gov", "propose", "change-parameters", "rules_max=9000"], "a.gov");
+    workspace.propose(&["gov", "propose", "change-parameters", "rules_max=1000"], "b.gov");
     let id = workspace.json(&["gov", "show", "a.gov"])["id"].as_str().unwrap().to_owned();
     let sign = |file| ["gov", "sign", file, "--key", ADMIN[0], "--id", &id].map(str::to_owned);
     let before = fs::read(workspace.folder.path().join("b.gov")).unwrap();

@@ -62,7 +62,7 @@ fn suricata_blocks_the_sender_of_an_attack_and_no_address_from_its_headers() {
     assert_eq!(blocked(&answer), [ATTACKER]);
     assert_eq!((&answer["title"], &answer["device"]), (&json!("A test attack"), &json!("sensor-1")));
     assert_eq!(answer["created_at"], 1_772_355_600_123_u64);
-    assert!(answer["subjects"][0]["reason"].as_str().unwrap().contains("rule priority-1"), "{answer}");
+    assert!(answer["subjects"][0]["reason"].as_str().unwrap().contains("clause priority-1"), "{answer}");
     let bare = exploit(json!({"flow": null, "src_port": null, "dest_port": null, "pkt_src": null}));
     assert_eq!(blocked(&run("suricata", &[bare])), [ATTACKER]);
 }
@@ -346,7 +346,7 @@ fn wazuh_blocks_neither_an_address_from_hostile_text_nor_the_host() {
 
 #[test]
 fn falco_names_user_container_or_host_and_blocks_none() {
-    for (fields, subject, proposals) in [
+    for (fields, subject, pending) in [
         (json!({"ka.user.name": "alice"}), "user alice", 0),
         (
             json!({"container.id": "3f2a9c1b7d4e", "proc.cmdline": "\n".repeat(9000)}),
@@ -362,7 +362,7 @@ fn falco_names_user_container_or_host_and_blocks_none() {
         });
         let answer = run("falco", &[record]);
         assert_eq!((&answer["subject"], blocked(&answer)), (&json!(subject), vec![]));
-        assert_eq!(ruled(&answer, "propose").len(), proposals);
+        assert_eq!(ruled(&answer, "propose").len(), pending);
     }
 }
 
@@ -374,12 +374,12 @@ fn fail2ban_blocks_each_ban_outside_the_home_networks() {
 }
 
 #[test]
-fn range_that_contains_a_home_address_is_not_blocked() {
+fn range_is_only_proposed_and_only_without_a_home_address() {
     let ban = json!({"ip": "203.0.113.0/24", "source": {"scope": "Range", "value": "203.0.113.0/24"}, "remediation": true});
     for source in ["--fail2ban log", "--crowdsec 127.0.0.1:1 log"] {
-        for (home, blocks) in [("203.0.113.9/32", 0), ("203.0.114.9/32", 1)] {
+        for (home, pending) in [("203.0.113.9/32", 0), ("203.0.114.9/32", 1)] {
             let answer = check(&format!("{source} --home-network {home}"), &[("log", &ban.to_string())]);
-            assert_eq!(blocked(&answer).len(), blocks, "{answer}");
+            assert_eq!((blocked(&answer).len(), ruled(&answer, "propose").len()), (0, pending), "{answer}");
         }
     }
 }
@@ -405,7 +405,8 @@ fn crowdsec_blocks_bans_but_no_simulation_captcha_or_user() {
     ]);
     let answer =
         check("--crowdsec 127.0.0.1:1 --home-network 198.18.0.0/16 log", &[("log", &format!("{alerts:#}"))]);
-    assert_eq!((&answer["events"], blocked(&answer)), (&json!(8), vec!["203.0.113.64/28", ATTACKER]));
+    assert_eq!((&answer["events"], blocked(&answer)), (&json!(8), vec![ATTACKER]));
+    assert_eq!(ruled(&answer, "propose"), ["203.0.113.64/28"]);
 }
 
 fn finding(changes: Value) -> Value {

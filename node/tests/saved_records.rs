@@ -253,7 +253,9 @@ fn saved_records_grow_and_verify_after_two_replacements_of_all_validators() {
     let rules = folder.verify(&["--subject", "203.0.113.2"]).1["rules"].clone();
     let changes =
         Vec::from_iter(rules.as_array().unwrap().iter().map(|rule| rule["change"].as_str().unwrap()));
-    assert_eq!((changes, &rules[0]["reason"]), (vec!["made", "lifted"], &"for a test".into()), "{rules}");
+    let reason =
+        "policy */score revision 2, clause address: 1 event at a score of 90 % by 2 producers, offence 1";
+    assert_eq!((changes, &rules[0]["reason"]), (vec!["made", "lifted"], &reason.into()), "{rules}");
     let (exit, answer) = folder.verify(&["--event", &format!("{:064x}", 3)]);
     assert_eq!((exit, answer["result"].as_str()), (0, Some("verified: 22 records up to height 7")));
     assert_eq!(

@@ -55,7 +55,7 @@ pub struct RuleChange {
     pub action: u8,
     /// The scope that the rule binds.
     pub scope: Scope,
-    /// The origin of the rule: 1 the score, 2 a request, 3 a policy.
+    /// The origin of the rule: 2 a request, 3 a policy.
     pub origin: u8,
     /// The kind of change: 1 created or renewed, 2 lifted, 3 proposed, 4 no longer proposed.
     pub change: u8,
@@ -236,8 +236,8 @@ impl AuditEntry {
             }
             Self::Rule(RuleChange { kind, value, action, scope, origin, change }) => {
                 let action = word(*action, &["deny", "allow", "quarantine", "suspend"]);
-                let origin = word(*origin, &["score", "requested", "policy"]);
-                let change = word(*change, &["set", "lift", "propose", "end_proposal"]);
+                let origin = word(origin.saturating_sub(1), &["requested", "policy"]);
+                let change = word(*change, &["set", "lift", "propose", "end_pending"]);
                 (
                     "rule",
                     named(&[

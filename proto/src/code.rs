@@ -33,6 +33,17 @@ impl Class {
 
 include!(concat!(env!("OUT_DIR"), "/codes.rs"));
 
+impl Code {
+    /// Returns whether the chain has accepted an event, at once or in a redrive.
+    #[must_use]
+    pub const fn is_applied(self) -> bool {
+        matches!(
+            self,
+            Self::EventApplied | Self::EventAppliedLate | Self::VerdictRecorded | Self::RedriveApplied
+        )
+    }
+}
+
 impl fmt::Display for Code {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.name())

@@ -92,7 +92,7 @@ pub const GENESIS_KEYS_MAX: usize = 4096;
 pub const GENESIS_PRINCIPALS_MAX: usize = 1024;
 
 /// The number of protected subjects in a genesis.
-pub const PROTECTED_MAX: usize = 1024;
+pub const PROTECTED_MAX: usize = 128;
 
 /// The number of outbound topics in a genesis.
 pub const TOPICS_MAX: usize = 32;

@@ -35,9 +35,9 @@ pub struct Protocol {
     pub administrator_sets_max: usize,
     /// The number of a tenant's readers, counting removed ones, because each change reads them all.
     pub reader_rows_max: usize,
-    /// The number of rules and proposals that end in one block, so that a mass expiry cannot delay the block.
+    /// The number of rules and pending rules that end in one block, so that a mass expiry cannot delay the block.
     pub expiries_max: usize,
-    /// The number of rules and proposals that one block reviews after a change of policies.
+    /// The number of rules and pending rules that one block reviews after a change of policies.
     pub reviews_max: usize,
     /// The number of agents' deadlines that one block handles, so that the loss of a fleet cannot delay the block.
     pub deadlines_max: usize,

@@ -55,7 +55,7 @@ fn limits_of_all_versions_are_frozen() {
         ADMINISTRATORS_MAX = 16,
         GENESIS_KEYS_MAX = 4096,
         GENESIS_PRINCIPALS_MAX = 1024,
-        PROTECTED_MAX = 1024,
+        PROTECTED_MAX = 128,
         TOPICS_MAX = 32,
         PARTITIONS_MAX = 4096,
         GENESIS_BYTES_MAX = 16_777_216,

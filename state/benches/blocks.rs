@@ -16,7 +16,7 @@ use cybermesh_executor::genesis::GenesisState;
 use cybermesh_executor::tree::{self, Tree, TreeView as _};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_model::rows::{Space, keys};
-use cybermesh_model::score::{Contributor, ScoreRow};
+use cybermesh_model::score::{Entry, SubjectRow};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::View as _;
 use cybermesh_proto::consensus::BatchRef;
@@ -85,10 +85,9 @@ fn first(test_chain: &TestChain, load: &Load, subjects: u32) -> Writes {
     let mut writes = GenesisState::new(&test_chain.trusted).unwrap().writes;
     writes.extend((0..subjects).map(|rank| {
         let account = &load.accounts[rank as usize % load.accounts.len()];
-        let contributor =
-            Contributor { kid: account.kid(), tenant: account.key.tenant.clone(), denies_alone: false };
-        let mut record = ScoreRow::default();
-        record.add(contributor, ItemId(Digest::new([7; 32])), 100, BEGIN_MS, BEGIN_MS, 3_600_000);
+        let entry =
+            Entry { kid: account.kid(), event: ItemId(Digest::new([7; 32])), weight: 100, at_ms: BEGIN_MS };
+        let record = SubjectRow { ages_from_ms: BEGIN_MS, entries: vec![entry], ..SubjectRow::default() };
         (row_of(rank), Some(encode_canonical(&record)))
     }));
     writes.sort();

@@ -156,7 +156,7 @@ fn merge_in_runs(options: &mut Options) {
     options.set_compaction_style(DBCompactionStyle::Universal);
     options.set_universal_compaction_options(&universal);
     options.set_level_zero_file_num_compaction_trigger(RUNS_MAX);
-    // The young runs contain mainly the large rows of busy subjects, which are hashes and hardly compress.
+    // The young runs are read and merged soon, and consist mainly of hashes.
     options.set_compression_type(DBCompressionType::None);
     options.set_bottommost_compression_type(DBCompressionType::Lz4);
 }
@@ -202,6 +202,10 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     }
     if family.shape == AccessPattern::Rewritten {
         merge_in_runs(&mut options);
+    } else {
+        // Compacting files with many tombstones early returns their space. For the rows of the state, the steady deletion of
+        // old marks would trigger that at almost every flush, and each time rewrite all rows.
+        options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
     }
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(memory.buffer_bytes);
@@ -214,7 +218,5 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     options.set_max_compaction_bytes(COMPACTION_FILES_MAX * memory.file_bytes() as u64);
     // A compaction of level 0 rewrites the whole next level, whatever its size, so that level must be small.
     options.set_max_bytes_for_level_base(memory.buffer_bytes as u64);
-    // Expired scores are deleted row by row. Compacting files with many tombstones early returns their space.
-    options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
     options
 }

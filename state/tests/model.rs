@@ -7,7 +7,7 @@ use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView;
 use cybermesh_model::rows::{Space, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::View;
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::state_proof::key_hash;
@@ -53,7 +53,7 @@ fn commit(
     certified: u64,
     changes: impl IntoIterator<Item = (u64, Option<u64>)>,
 ) {
-    let score = |ages_from_ms| encode_canonical(&ScoreRow { ages_from_ms, ..ScoreRow::default() });
+    let score = |ages_from_ms| encode_canonical(&SubjectRow { ages_from_ms, ..SubjectRow::default() });
     let rows = changes.into_iter().map(|(subject, time)| (key(subject), time.map(score)));
     let mut writes: Writes = rows.filter(|(key, value)| memory.get(key).unwrap() != *value).collect();
     writes.sort();

@@ -2,6 +2,7 @@
 //! decisions, also after a restart or a full replay. Every proof from the RocksDB store must verify.
 
 use cybermesh_effects::items::{event, governance, signed};
+use cybermesh_effects::policies::{TRUSTED, compiled};
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::set_policy;
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
@@ -226,7 +227,7 @@ fn receipt_and_record_proofs_verify() {
 
 #[test]
 fn review_of_the_rules_of_several_tenants_is_the_same_on_disk_and_in_memory() {
-    let accounts = ["a", "a-b", "ab"].map(|tenant| Account::producer(tenant, tenant).denies_alone());
+    let accounts = ["a", "a-b", "ab"].map(|tenant| Account::producer(tenant, tenant).in_group("trusted"));
     let first = TestChain::new(&Setup { accounts: accounts.to_vec(), ..Setup::default() });
     let users =
         (0..1100).map(|number| Subject::parse("user", &number.to_string()).unwrap()).collect::<Vec<_>>();
@@ -237,6 +238,8 @@ fn review_of_the_rules_of_several_tenants_is_the_same_on_disk_and_in_memory() {
             findings.push(signed(account, &Event { severity_id: 6, ..event }));
         }
     }
+    let action = set_policy(&compiled(TRUSTED), 0, Mode::Enabled);
+    let trust = governance(first.chain.id, 10, 2, action, &["admin-1", "admin-2"]);
     // The policy spares all users but the second and the last.
     let never_block = [&users[..1], &users[2..1099]].concat();
     let action = set_policy(&Policy { never_block, ..Policy::defaults() }, 1, Mode::Enabled);
@@ -244,12 +247,12 @@ fn review_of_the_rules_of_several_tenants_is_the_same_on_disk_and_in_memory() {
     let dir = TestDir::new(&first);
     let mut chain = first.clone();
     let mut left = Vec::new();
-    for items in [findings, vec![change], vec![], vec![]] {
+    for items in [vec![trust], findings, vec![change], vec![], vec![]] {
         let (parent, header, batch) = (chain.parent, chain.header(BEGIN_MS), chain.batch(items.clone()));
         let decision = chain.batches(BEGIN_MS, vec![items]).decision;
         let block = RecordedBlock { header, batch, decision, now_ms: BEGIN_MS };
         assert_eq!(commit(&mut dir.open(), &first, &parent, &block), block.decision);
-        left.push([Space::Rules, Space::Proposals, Space::Review].map(|space| chain.rows(space).len()));
+        left.push([Space::Rules, Space::Pending, Space::Review].map(|space| chain.rows(space).len()));
     }
-    assert_eq!((left[0], left[1], left[3]), ([2001, 150, 0], [979, 150, 1], [2, 1, 0]));
+    assert_eq!((left[1], left[2], left[4]), ([2001, 150, 0], [979, 150, 1], [2, 1, 0]));
 }

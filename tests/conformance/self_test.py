@@ -1,6 +1,7 @@
 """Self-tests of the kit: RFC 8032 vectors, a comparison with `cryptography`, event files, payloads and stream failover."""
 
 import json
+import re
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import islice
@@ -15,12 +16,16 @@ import payloads
 from cybermesh import ed25519, hashes, mldsa, trees
 from cybermesh.event_json import event_from_fields
 from cybermesh.keyring import from_seeds
-from cybermesh.messages import EVENT, POLICY_RULE, SUBJECT
-from cybermesh.protobuf import encode
+from cybermesh.messages import CONTROL_RECORD, EVENT, RULE_RECORD, SUBJECT
+from cybermesh.protobuf import decode, encode
 from cybermesh.refusal import Refusal
+from cybermesh.rules import RuleRow
+from cybermesh.schema import decode_canonical
 from cybermesh.streams import follow_stream
 from cybermesh.tokens import token_headers
 from cybermesh.winner import ranked
+
+ROOT = next(folder for folder in Path(__file__).resolve().parents if (folder / "Cargo.lock").exists())
 
 # RFC 8032, section 7.1: secret key, public key, message, signature.
 RFC_8032 = [
@@ -59,6 +64,7 @@ def failures():
         yield f"against the library, key {number}", _against_library(hashes.sha256(bytes([number])))
     for algorithm in mldsa.LEVELS:
         yield f"ML-DSA, algorithm {algorithm}", _ml_dsa(algorithm)
+    yield "the row of a rule gives its record", _row_and_record()
     yield "a hybrid key set", _key_set()
     yield "a stream that breaks", _stream()
     yield "a stream with a token", _stream_with_token()
@@ -237,16 +243,24 @@ def _key_set():
 
 def _winners():
     """Runs the cases that also test the executor's ranking of rules."""
-    root = next(folder for folder in Path(__file__).resolve().parents if (folder / "Cargo.lock").exists())
-    vectors = json.loads((root / "executor/tests/winner.json").read_text(encoding="utf-8"))
+    vectors = json.loads((ROOT / "executor/tests/winner.json").read_text(encoding="utf-8"))
     for case in vectors["cases"]:
         rules = [_rule(**vectors["base"] | changes) for changes in case["rules"]]
         found = [rules.index(rule) for rule in ranked(rules, case["tenant"], vectors["now_ms"])]
         yield case["name"], None if found == case["ranked"] else f"found {found}"
 
 
+def _row_and_record():
+    cases = json.loads((ROOT / "proto/vectors/saved.json").read_text(encoding="utf-8"))["cases"]
+    size, rest = re.search(rb"control\.policy\.v1 0 0 (\d+)\n(.*)", bytes.fromhex(cases[0]["bytes"]), re.DOTALL).groups()
+    record = decode(RULE_RECORD, decode(CONTROL_RECORD, rest[: int(size)]).leaf.value)
+    found = decode_canonical(RuleRow, record.row_value).as_record(record.row_key)
+    found.nonce = record.nonce
+    return None if found == record and found.cause is not None else f"found {found}"
+
+
 def _rule(kind: str, value: str, **fields):
-    return POLICY_RULE.new(subject=SUBJECT.new(kind=kind, value=value), **fields)
+    return RULE_RECORD.new(subject=SUBJECT.new(kind=kind, value=value), **fields)
 
 
 def _event_files():

@@ -3,97 +3,108 @@
     python speed.py [--runs 1] [--seconds 60] [--stored 1000000] PROGRAM [PROGRAM ...]
 
 Each run starts a new cluster without Kafka for each program, and stores the subjects with `cybermesh bench`. The measured
-events have hybrid signatures, and follow Zipf's law over these subjects, while the nodes prune. The programs take their
-rounds in turn, so that a change in the machine's load affects all alike. A program whose `bench` lacks `--bundle` or
-`--subjects` runs without that option. The table shows medians. `make bench ONLY=speed` runs this script, with tests/support on PYTHONPATH.
+events have hybrid signatures, come from four producers of one tenant, and follow Zipf's law over these subjects. The ready
+policies are on, and the nodes prune. The programs take their rounds in turn, so that a change in the machine's load affects
+all alike. The table shows medians. `make bench ONLY=speed` runs this script, with tests/support on PYTHONPATH.
 """
 
 import argparse
 import json
+import os
 import subprocess
 import sys
+import tempfile
 from collections import defaultdict
 from contextlib import ExitStack
-from functools import cache
 from itertools import zip_longest
+from pathlib import Path
 from statistics import median
 
-from clusters import Cluster, dev
-from support import open_url, run
+from clusters import Nodes
+from support import open_url
 
 BUNDLE = 64
 # The searches for the highest rate start at these rates, and end once they know the rate to 5 %.
-SINGLE_FROM, BUNDLED_FROM, PRECISION = 2000, 8000, 0.05
+SINGLE_FROM, BUNDLED_FROM, PRECISION = 2000, 5000, 0.05
 PROBE_SECONDS = 6
-RATE, CPU, SINGLE = "highest rate {}, events/s", "CPU per event and replica at the highest rate {}, µs", "of single events"
 SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", "payload", "state")]
 HEIGHT = "cybermesh_engine_certified_height"
 OLDEST = 'cybermesh_storage_oldest_height{window="blocks"}'
-# Scores belong to a tenant, so only the two detectors of one tenant send events.
-PRODUCERS = ("edge-1", "edge-2")
-# The subjects are stored in rounds of at most 30 s, with Ed25519 alone, at a rate that two cores sustain.
+OPTIONS = ("--bus", "none", "--policy", "all", *(f"--producer=edge-{number}" for number in range(1, 5)))
+COUNTING = """policy: {name: counting, version: 1, tenant: acme, rules: [
+  {name: all, condition: 'event.type == "Anomaly.Load.v1"', count: 5, within: 10m, action: block, for: 10m}]}"""
+# The subjects are stored in rounds of at most 30 s, at a rate that two cores sustain.
 FILL_SECONDS = 30
 # A node keeps at least 2,048 heights, so after a short fill it needs some more rounds of 10 s before it prunes.
 PRUNE_ROUNDS_MAX = 60
 
 
-def read_metrics(cluster: Cluster) -> dict[str, str]:
+class AnyNodes(Nodes):
+    """The nodes of a program of any age, whose answers may differ."""
+
+    def wait_until_ready(self) -> None:
+        for name, node in zip(self.names, self.nodes):
+            command = [self.program, "health", "--home", self.home / name]
+            node.until("the node is ready", lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0)
+
+
+def read_metrics(cluster: Nodes) -> dict[str, str]:
     """Returns the metrics of the first node."""
     admin = cluster.endpoints["nodes"][0]["admin"]
     with open_url(f"http://{admin}/metrics") as answer:
         return dict(line.rsplit(" ", 1) for line in answer.read().decode().splitlines() if line)
 
 
-def counters(cluster: Cluster) -> tuple[float, float]:
+def counters(cluster: Nodes) -> tuple[float, float]:
     """Returns the certified height and the number of syncs of the first node."""
     metrics = read_metrics(cluster)
     return float(metrics[HEIGHT]), sum(float(metrics[name]) for name in SYNCS)
 
 
-@cache
-def knows(program: str, option: str) -> bool:
-    return option in run([program, "bench", "--help"])
+def usage(cluster: Nodes) -> tuple[float, float]:
+    """Returns the CPU time in µs and the written bytes of the average node."""
+    ticks = written = 0
+    for node in cluster.nodes:
+        folder = Path(f"/proc/{node.child.pid}")
+        ticks += sum(map(int, (folder / "stat").read_text().split()[13:15]))
+        written += int(dict(line.split(": ") for line in (folder / "io").read_text().splitlines())["write_bytes"])
+    return ticks * 10_000 / len(cluster.nodes), written / len(cluster.nodes)
 
 
-def bench(cluster: Cluster, rate: int, seconds: int, subjects: str, bundle: int | None, signatures="hybrid") -> dict:
+def bench(cluster: Nodes, rate: int, seconds: int, subjects: str, bundle: int | None) -> dict:
     """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which."""
-    command = [cluster.program, "bench", "--output", "json", "--signatures", signatures, "--rate", rate, "--seconds", seconds]
-    for option, value in (("--subjects", subjects), ("--bundle", bundle)):
-        if value and knows(cluster.program, option):
-            command += [option, value]
-    command += ["--keys", *(cluster.home / f"producers/{name}.key" for name in PRODUCERS)]
+    command = [cluster.program, "bench", "--output", "json", "--rate", rate, "--seconds", seconds, "--subjects", subjects]
+    command += ["--bundle", bundle] if bundle else []
+    before = usage(cluster)
     variables = {"CYBERMESH_HOME": str(cluster.home)}
     done = subprocess.run(list(map(str, command)), env=variables, capture_output=True, text=True, check=False)
     if '"rounds"' not in done.stdout:
         sys.exit(f"{cluster.program} bench failed: {done.stdout}{done.stderr}")
     result = json.loads(done.stdout)
     (row,) = result["rounds"]
+    row["us"], row["bytes"] = (round((new - old) / max(int(row["applied"]), 1)) for new, old in zip(usage(cluster), before))
     others = {other["code"]: other["events"] for other in result["other_outcomes"]}
-    shown = (f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "us_per_event_and_node"))
+    shown = (f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "us", "bytes"))
     print(f"{cluster.program}: {rate}/s, {subjects}, bundle {bundle}:", ", ".join(shown), others or "", flush=True)
     return row | {"kept": done.returncode == 0}
 
 
-def first_rate(cluster: Cluster, bundle: int) -> int:
-    return BUNDLED_FROM if bundle > 1 and knows(cluster.program, "--bundle") else SINGLE_FROM
-
-
-def fill(cluster: Cluster, stored: int):
+def fill(cluster: Nodes, stored: int):
     """Stores at least `stored` subjects, and goes on until the first node has begun to prune."""
-    rate = first_rate(cluster, BUNDLE)
+    rate = BUNDLED_FROM
     while stored > 0:
-        result = bench(cluster, rate, min(FILL_SECONDS, -(-stored // rate)), "new", BUNDLE, "ed25519")
+        result = bench(cluster, rate, min(FILL_SECONDS, -(-stored // rate)), "new", BUNDLE)
         if result["applied"] == "0":
             sys.exit(f"{cluster.program} applied no event: {result}")
         stored -= int(result["applied"])
     for _ in range(PRUNE_ROUNDS_MAX):
         if float(read_metrics(cluster)[OLDEST]) > 0:
             return
-        bench(cluster, 100, 10, "zipf:1", 1, "ed25519")
+        bench(cluster, 100, 10, "zipf:1", 1)
     sys.exit(f"{cluster.program} does not prune")
 
 
-def steady(cluster: Cluster, figures: dict, at: str, rate: int, seconds: int, subjects: str, bundle: int | None):
+def steady(cluster: Nodes, figures: dict, at: str, rate: int, seconds: int, subjects: str, bundle: int | None):
     """Adds the figures of one round at a fixed rate."""
     before = counters(cluster)
     result = bench(cluster, rate, seconds, subjects, bundle)
@@ -102,14 +113,15 @@ def steady(cluster: Cluster, figures: dict, at: str, rate: int, seconds: int, su
     figures[f"p99 to the certified decision {at}, ms"] = float(result["certified_p99"])
     figures[f"blocks/s {at}"] = blocks / seconds
     figures[f"syncs per block and replica {at}"] = syncs / blocks
-    figures[f"CPU per event and replica {at}, µs"] = float(result["us_per_event_and_node"])
+    figures[f"CPU per event and replica {at}, µs"] = result["us"]
+    figures[f"written per event and replica {at}, B"] = result["bytes"]
     yield
 
 
-def highest(cluster: Cluster, figures: dict, name: str, seconds: int, subjects: str, bundle: int):
+def highest(cluster: Nodes, figures: dict, name: str, seconds: int, subjects: str, bundle: int):
     """Adds the highest rate with a p99 below 1 s. Short rounds raise the rate by half until one fails, and then bisect.
     Only a round of full length counts, so the rate then falls until such a round is kept."""
-    kept, failed, rate = 0, None, first_rate(cluster, bundle)
+    kept, failed, rate = 0, None, BUNDLED_FROM if bundle > 1 else SINGLE_FROM
     while failed is None or failed - kept > max(failed * PRECISION, 50):
         if bench(cluster, rate, min(seconds, PROBE_SECONDS), subjects, bundle)["kept"]:
             kept = rate
@@ -120,27 +132,30 @@ def highest(cluster: Cluster, figures: dict, name: str, seconds: int, subjects: 
     while kept and not (result := bench(cluster, kept, seconds, subjects, bundle))["kept"]:
         kept = int(kept * (1 - 2 * PRECISION))
         yield
-    figures[RATE.format(name)] = kept
-    figures[CPU.format(name)] = float(result["us_per_event_and_node"]) if kept else 0.0
+    figures[f"highest rate {name}, events/s"] = kept
+    figures[f"CPU per event and replica at the highest rate {name}, µs"] = result["us"] if kept else 0.0
 
 
-def highest_bundled(cluster: Cluster, figures: dict, name: str, seconds: int, subjects: str):
-    """Works like `highest`. A program without bundles has only one load, whose figures are known already."""
-    if knows(cluster.program, "--bundle"):
-        yield from highest(cluster, figures, name, seconds, subjects, BUNDLE)
-    else:
-        figures.update({row.format(name): figures[row.format(SINGLE)] for row in (RATE, CPU)})
+def add_counting(cluster: Nodes):
+    """Adds a clause that counts every event."""
+    (file := cluster.home / "counting.yaml").write_text(COUNTING)
+    cluster.cli("policy", "add", file, *cluster.administrators)
+    yield
 
 
-def measurements(cluster: Cluster, figures: dict, seconds: int, stored: int) -> list:
-    """Returns generators that yield after each round. New subjects come last, because they enlarge the state."""
+def measurements(cluster: Nodes, figures: dict, seconds: int, stored: int) -> list:
+    """Returns generators that yield after each round. New subjects come last, because they evict the others."""
     zipf = f"zipf:{stored}"
     return [
         steady(cluster, figures, "at 100 single events/s", 100, seconds, zipf, 1),
         steady(cluster, figures, "at 1,000 events/s, bundled as they come", 1000, seconds, zipf, None),
-        highest(cluster, figures, SINGLE, seconds, zipf, 1),
-        highest_bundled(cluster, figures, f"in bundles of {BUNDLE}", seconds, zipf),
-        highest_bundled(cluster, figures, f"in bundles of {BUNDLE} with only new subjects", seconds, "new"),
+        steady(cluster, figures, "at 4,000 events/s", 4000, seconds, zipf, BUNDLE),
+        steady(cluster, figures, "at 4,000 events/s about 1,000 subjects", 4000, seconds, "uniform:1000", BUNDLE),
+        highest(cluster, figures, "of single events", seconds, zipf, 1),
+        highest(cluster, figures, f"in bundles of {BUNDLE}", seconds, zipf, BUNDLE),
+        add_counting(cluster),
+        highest(cluster, figures, "with a clause that counts every event", seconds, zipf, BUNDLE),
+        highest(cluster, figures, "with that clause and only new subjects", seconds, "new", BUNDLE),
     ]
 
 
@@ -150,11 +165,10 @@ def measure(programs: list[str], seconds: int, stored: int) -> list[dict[str, fl
     with ExitStack() as stack:
         plans = []
         for program, own in zip(programs, figures):
-            # The chain then accepts the cheap events of the fill. It still verifies both signatures of a hybrid bundle.
-            options = "--bus", "none", "--signatures", "ed25519"
-            cluster = stack.enter_context(dev(program, *options, CYBERMESH_STORAGE__KEEP_BLOCKS="10s"))
-            if knows(cluster.program, "--subjects"):
-                fill(cluster, stored)
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            cluster = AnyNodes(os.path.abspath(program), folder / "cluster", folder, stack, False, OPTIONS)
+            cluster.restart("storage.keep_blocks=10s")
+            fill(cluster, stored)
             plans.append(measurements(cluster, own, seconds, stored))
         for same_measurement in zip(*plans):
             list(zip_longest(*same_measurement))

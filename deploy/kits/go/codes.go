@@ -62,10 +62,10 @@ func (o Outcome) String() string {
 var outcomes = map[Outcome]string{
 	1: "event.applied", 2: "event.seq_used", 3: "event.dated_ahead", 4: "event.applied_late", 5: "event.subject",
 	6: "event.type_reserved", 7: "executor_fault", 8: "event.seq_taken", 9: "agent.applied",
-	10: "producer.quarantined", 11: "policy.denied", 20: "verdict.resource", 21: "verdict.unknown",
-	22: "verdict.too_old", 23: "verdict.own", 24: "verdict.tenant", 25: "verdict.repeated", 30: "rule.request",
+	10: "producer.quarantined", 11: "policy.denied", 12: "command.expired", 13: "command.overtaken",
+	14: "command.too_many", 20: "verdict.resource", 23: "verdict.own", 26: "verdict.recorded", 30: "rule.request",
 	31: "rule.scope", 32: "rule.subject", 33: "rule.protected", 34: "rule.unknown", 35: "rule.full",
-	36: "rule.tenant", 37: "rule.proposal_unknown", 38: "rule.own_proposal", 40: "governance.applied",
+	36: "rule.tenant", 37: "rule.pending_unknown", 38: "rule.own_request", 40: "governance.applied",
 	41: "governance.repeated", 42: "governance.expired", 43: "governance.key_exists", 44: "governance.key_unknown",
 	45: "governance.key_unsound", 46: "governance.set_unsafe", 47: "governance.administrators_unsafe",
 	48: "governance.parameter", 49: "governance.too_often", 50: "governance.stale_revision",

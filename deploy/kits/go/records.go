@@ -51,8 +51,8 @@ type EventRecord struct {
 	MigratedBy []byte
 }
 
-// PolicyRule is a value on `control.policy.v1`. The files outbound.proto and rule.proto document the fields.
-type PolicyRule struct {
+// RuleRecord is a value on `control.policy.v1`. The files outbound.proto and rule.proto document the fields.
+type RuleRecord struct {
 	Subject                 *Subject
 	Action                  int32
 	Scope                   string
@@ -63,10 +63,25 @@ type PolicyRule struct {
 	Reason                  string
 	RestsOn                 [][]byte
 	RowKey, RowValue, Nonce []byte
+	Cause                   *RuleCause
+	Ending                  int32
+}
+
+// RuleCause is the offence for which a clause made a rule. The file outbound.proto documents the fields.
+type RuleCause struct {
+	Policy             string
+	Revision           uint64
+	Clause             string
+	Count, Offence     uint32
+	Distinct           bool
+	SpanMs             uint64
+	ScoreBp, Producers uint32
+	Migrated           bool
+	Keys               [][]byte
 }
 
 // DecodeValue decodes the value of a leaf.
-func DecodeValue[Value EventRecord | PolicyRule](leaf *Leaf) (value Value, err error) {
+func DecodeValue[Value EventRecord | RuleRecord](leaf *Leaf) (value Value, err error) {
 	err = decodeProto(leaf.Value, recordBytesMax, "record", &value)
 	return value, err
 }

@@ -289,6 +289,16 @@ func TestKitAgreesWithTheVectors(t *testing.T) {
 	}
 }
 
+func TestRecordOfAnAutomaticRuleHasItsCause(t *testing.T) {
+	_, rest, _ := bytes.Cut(loadVectors("saved")[0].bytes("bytes"), []byte("control.policy.v1 0 0 "))
+	size, rest, _ := bytes.Cut(rest, []byte("\n"))
+	record := must(decodeRecord(rest[:must(strconv.Atoi(string(size)))]))
+	cause := must(DecodeValue[RuleRecord](record.Leaf)).Cause
+	if cause.Policy != "*/score" || cause.Clause != "address" || cause.ScoreBp != 9000 || len(cause.Keys) != 2 {
+		t.Errorf("the cause is %+v", cause)
+	}
+}
+
 func TestOutcomesAreThoseOfTheTableOfCodes(t *testing.T) {
 	entry := regexp.MustCompile(`number = (\d+)\nname = "(.+)"\nclass = "(?:final|author)"`)
 	expected := map[Outcome]string{}

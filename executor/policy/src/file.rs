@@ -2,25 +2,31 @@
 
 use cybermesh_model::condition::Condition;
 use cybermesh_model::policy::{
-    Action, Invalid, MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, PolicyRule, Priority, Quota, Rate, Score,
-    Thresholds, Trigger,
+    Action, Clause, Invalid, MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, Priority, Quota, Rate, Trigger,
 };
 use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_proto::wire::Text;
 
 use crate::compile::{ConditionError, address, compile, compile_operand};
 use crate::units::{parse_duration, parse_rate};
-use crate::yaml::{FileError, Form, Result, Yaml};
+use crate::yaml::{FileError, Result, Yaml};
 
 pub(crate) fn policy(yaml: &Yaml<'_>) -> Result<Policy> {
-    yaml.allow("name version tenant score never_block max_blocks weight rules quotas tests")?;
+    if let Some(score) = yaml.get("score") {
+        let remedy = "write a clause with `condition: subject.score >= 8000 && subject.producers >= 2`, as the ready policy `score` does";
+        return Err(score.error(format!(
+            "the score makes no rule by itself, so remove `score`; to block by it, {remedy}"
+        )));
+    }
+    yaml.allow("name version tenant protected never_block max_blocks propose_if weight rules quotas tests")?;
     let policy = Policy {
         id: PolicyId { name: name(yaml.required("name")?)?, tenant: name(yaml.required("tenant")?)? },
         version: yaml.required("version")?.text()?.into(),
-        score: yaml.optional("score", score)?,
+        protected: yaml.each("protected", subject)?,
         never_block: yaml.each("never_block", subject)?,
         max_blocks: yaml.optional("max_blocks", Yaml::number)?.unwrap_or(MAX_BLOCKS_DEFAULT),
-        rules: yaml.each("rules", rule)?,
+        propose_if: yaml.optional("propose_if", condition)?,
+        clauses: yaml.each("rules", clause)?,
         quotas: yaml.each("quotas", quota)?,
         weight: yaml.optional("weight", Yaml::number)?,
     };
@@ -52,16 +58,6 @@ fn condition(yaml: &Yaml<'_>) -> Result<Condition> {
     cel(yaml, compile)
 }
 
-fn score(yaml: &Yaml<'_>) -> Result<Score> {
-    match &yaml.form {
-        Form::Text(word) if word == "off" => return Ok(Score::Off(())),
-        Form::Map(_) => yaml.allow("deny lift ttl")?,
-        _ => return Err(yaml.error("write `off`, or thresholds such as `{deny: 7000, lift: 5000, ttl: 2h}`")),
-    }
-    let (deny, lift) = (yaml.required("deny")?.number()?, yaml.required("lift")?.number()?);
-    Ok(Score::On(Thresholds { deny, lift, ttl_ms: time(yaml.required("ttl")?)? }))
-}
-
 fn subject(yaml: &Yaml<'_>) -> Result<Subject> {
     if let Ok([(kind, value)]) = yaml.map() {
         let (kind, _) = kind.choice("kind", &Kind::NAMED, |(name, _)| name)?;
@@ -73,10 +69,10 @@ fn subject(yaml: &Yaml<'_>) -> Result<Subject> {
     yaml.text().ok().and_then(address).ok_or_else(|| yaml.error(problem))
 }
 
-fn rule(yaml: &Yaml<'_>) -> Result<PolicyRule> {
+fn clause(yaml: &Yaml<'_>) -> Result<Clause> {
     yaml.allow("name condition require count distinct within action for message")?;
     let counts = ["count", "distinct", "within", "for"].iter().any(|field| yaml.get(field).is_some());
-    Ok(PolicyRule {
+    Ok(Clause {
         name: name(yaml.required("name")?)?,
         condition: condition(yaml.required("condition")?)?,
         require: yaml.optional("require", condition)?,
@@ -86,17 +82,14 @@ fn rule(yaml: &Yaml<'_>) -> Result<PolicyRule> {
     })
 }
 
-fn trigger(rule: &Yaml<'_>) -> Result<Trigger> {
+fn trigger(clause: &Yaml<'_>) -> Result<Trigger> {
     Ok(Trigger {
-        count: rule
+        count: clause
             .optional("count", Yaml::number::<u64>)?
             .map_or(1, |count| count.try_into().unwrap_or(u8::MAX)),
-        distinct: rule.optional("distinct", |yaml| cel(yaml, compile_operand))?,
-        within_ms: rule.optional("within", time)?.unwrap_or(0),
-        for_ms: match rule.get("for") {
-            Some(single) if single.list().is_err() => vec![time(single)?],
-            _ => rule.each("for", time)?,
-        },
+        distinct: clause.optional("distinct", |yaml| cel(yaml, compile_operand))?,
+        within_ms: clause.optional("within", time)?.unwrap_or(0),
+        for_ms: clause.one_or_each("for", time)?,
     })
 }
 

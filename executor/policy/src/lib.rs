@@ -18,7 +18,8 @@ pub mod whatif;
 mod yaml;
 
 pub use compile::{ConditionError, compile};
-use cybermesh_model::policy::Policy;
+use cybermesh_model::policy::{Clause, Policy};
+use cybermesh_model::rows::{KeyRow, Terms};
 pub use print::{print, print_condition};
 pub use trial::TestResult;
 use trial::{EVENTS_MAX, Trial};
@@ -49,6 +50,12 @@ pub fn parse(yaml: &str) -> Result<PolicyFile, FileError> {
 }
 
 impl PolicyFile {
+    /// Returns whether a clause matches one of the events for which the file's tests expect a rule, if this key signs it.
+    #[must_use]
+    pub fn has_attack_for(&self, clause: &Clause, key: &KeyRow, terms: &Terms) -> bool {
+        self.tests.iter().any(|test| test.is_attack_for(clause, key, terms))
+    }
+
     /// Runs the file's tests in the executor. Fails if the executor rejects an event for a reason other than a policy.
     pub fn run_tests(&self) -> Result<Vec<TestResult>, FileError> {
         self.tests.iter().map(|test| test.run(&self.policy)).collect()

@@ -4,7 +4,7 @@
 //! of a hand-made tree are lost. No string can end its quotes or its line.
 
 use cybermesh_model::condition::{Condition, Likeness, Node, Operand, Order, trees};
-use cybermesh_model::policy::{Policy, PolicyRule, Quota, Score, Thresholds};
+use cybermesh_model::policy::{Clause, Policy, Quota};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::message::text_is_clean;
 
@@ -23,17 +23,15 @@ pub fn print(policy: &Policy) -> String {
         format!("version: {}", scalar(&policy.version)),
         format!("tenant: {}", scalar(policy.id.tenant.as_str())),
     ];
-    lines.extend(policy.score.map(|score| match score {
-        Score::Off(()) => "score: off".into(),
-        Score::On(Thresholds { deny, lift, ttl_ms }) => {
-            format!("score: {{deny: {deny}, lift: {lift}, ttl: {}}}", duration(ttl_ms))
-        }
-    }));
     lines.push(format!("max_blocks: {}", policy.max_blocks));
+    lines.extend(
+        policy.propose_if.iter().map(|doubt| format!("propose_if: {}", quoted(&print_condition(doubt)))),
+    );
     lines.extend(policy.weight.map(|weight| format!("weight: {weight}")));
     let lists = [
+        ("protected", Vec::from_iter(policy.protected.iter().map(subject))),
         ("never_block", Vec::from_iter(policy.never_block.iter().map(subject))),
-        ("rules", policy.rules.iter().map(rule).collect()),
+        ("rules", policy.clauses.iter().map(clause).collect()),
         ("quotas", policy.quotas.iter().map(quota).collect()),
     ];
     for (name, entries) in lists.iter().filter(|(_, entries)| !entries.is_empty()) {
@@ -47,22 +45,23 @@ fn subject(subject: &Subject) -> String {
     if subject.net().is_some() { value } else { format!("{{{}: {value}}}", scalar(subject.kind.as_str())) }
 }
 
-fn rule(rule: &PolicyRule) -> String {
-    let mut lines = vec![format!("name: {}", scalar(rule.name.as_str()))];
-    lines.push(format!("condition: {}", quoted(&print_condition(&rule.condition))));
-    lines
-        .extend(rule.require.iter().map(|require| format!("require: {}", quoted(&print_condition(require)))));
-    if let Some(trigger) = rule.trigger.as_ref().filter(|trigger| trigger.count != 1) {
+fn clause(clause: &Clause) -> String {
+    let mut lines = vec![format!("name: {}", scalar(clause.name.as_str()))];
+    lines.push(format!("condition: {}", quoted(&print_condition(&clause.condition))));
+    lines.extend(
+        clause.require.iter().map(|require| format!("require: {}", quoted(&print_condition(require)))),
+    );
+    if let Some(trigger) = clause.trigger.as_ref().filter(|trigger| trigger.count != 1) {
         lines.push(format!("count: {}", trigger.count));
         lines.extend(trigger.distinct.iter().map(|text| format!("distinct: {}", scalar(&operand(text)))));
         lines.push(format!("within: {}", duration(trigger.within_ms)));
     }
-    lines.push(format!("action: {}", rule.action.name()));
+    lines.push(format!("action: {}", clause.action.name()));
     lines.extend(
-        rule.trigger.iter().map(|trigger| format!("for: {}", list(&trigger.for_ms, |ms| duration(*ms)))),
+        clause.trigger.iter().map(|trigger| format!("for: {}", list(&trigger.for_ms, |ms| duration(*ms)))),
     );
-    if !rule.message.is_empty() {
-        lines.push(format!("message: {}", quoted(&rule.message)));
+    if !clause.message.is_empty() {
+        lines.push(format!("message: {}", quoted(&clause.message)));
     }
     lines.join("\n      ")
 }

@@ -1,6 +1,6 @@
 //! Runs events that no chain has decided through the executor, each at its own time, and notes the resulting rules.
 //!
-//! A rehearsal starts with an empty state and the default parameters, and one key sends all events. The tests of a
+//! A rehearsal starts with an empty state and the default parameters, and its keys send the events in turn. The tests of a
 //! policy file and `cybermesh gateway check` use it.
 
 use std::collections::BTreeMap;
@@ -13,22 +13,22 @@ use cybermesh_model::rows::{Groups, KeyRow, Mode, Policies, RuleAction, Terms};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::event::{BundleDraft, Demand, SignedEvent};
 use cybermesh_proto::genesis::{Reach, Role};
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::wire::{List, Text};
-use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
+use cybermesh_proto::{Code, Height, Kid, Refusal};
 use prost::Message as _;
 
 use crate::whatif::{COMPACTION_PERIOD_MIN, PROPOSED, WhatIfError};
 
-const KID: Kid = Kid(Digest::ZERO);
 /// The value of `change` in the audit entry of a new rule.
 const CREATED: u8 = 1;
 /// The state has at most 2 million rows, which suffice for about a million subjects.
 const ROWS_MAX: usize = 2_000_000;
 
-/// The rules or proposals of one action for one subject.
+/// The rules or pending rules of one action for one subject.
 #[derive(Clone, Debug, Default)]
 pub struct Ruling {
     /// The number of events that made or prolonged one.
@@ -37,7 +37,7 @@ pub struct Ruling {
     pub first_ms: u64,
     /// The title of that event.
     pub title: String,
-    /// The reason of the first rule, which names the policy rule. A proposal has none.
+    /// The reason of the first rule, which names the clause. A pending rule has none.
     pub reason: String,
 }
 
@@ -52,26 +52,36 @@ pub struct Rehearsal<'a> {
     /// The number of events that were older than an earlier one.
     pub late: u64,
     pub(crate) replay: Replay<'a>,
+    /// The keys, beginning with that of the next event.
+    kids: Vec<Kid>,
     now_ms: u64,
     /// The number of events until the next compaction.
     until_compaction: usize,
 }
 
 impl<'a> Rehearsal<'a> {
-    /// Enables the policies, and registers the key. A policy replaces an earlier one of the same name.
-    pub fn new(chain: &'a Chain, policies: Vec<Policy>, key: KeyRow) -> Result<Self, WhatIfError> {
+    /// Enables the policies, and registers the keys. A policy replaces an earlier one of the same name.
+    pub fn new(chain: &'a Chain, policies: Vec<Policy>, keys: Vec<KeyRow>) -> Result<Self, WhatIfError> {
         let mut rows = BTreeMap::<_, Policies>::new();
         for policy in policies {
             let row = rows.entry(policy.id.tenant.clone()).or_default();
             *row = row.with(row.next(policy, Mode::Enabled))?;
         }
-        let replay = Replay::new(chain, &cybermesh_keys::Fast, Parameters::default(), [(KID, key)], rows)?;
+        let kids = Vec::from_iter(keys.iter().map(|key| Kid(sha256(&[key.subject.as_str().as_bytes()]))));
+        let replay = Replay::new(
+            chain,
+            &cybermesh_keys::Fast,
+            Parameters::default(),
+            kids.iter().copied().zip(keys),
+            rows,
+        )?;
         Ok(Self {
             rulings: BTreeMap::new(),
             events: 0,
             denied: 0,
             late: 0,
             replay,
+            kids,
             now_ms: 0,
             until_compaction: 0,
         })
@@ -92,9 +102,10 @@ impl<'a> Rehearsal<'a> {
         self.late += u64::from(first_ms < self.now_ms);
         self.now_ms = self.now_ms.max(first_ms);
         self.replay.advance(Height::new(self.events), first_ms)?;
-        // The event has not caused the renewals and lifts that were due.
+        // The event has not caused the lifts that were due.
         self.replay.take_changes();
-        let (code, _) = self.replay.event(&blank_signed(event, self.events)?)?;
+        let (code, _) = self.replay.event(&blank_signed(event, self.kids[0], self.events)?)?;
+        self.kids.rotate_left(1);
         self.denied += u64::from(code == Code::PolicyDenied);
         let changes = self.replay.take_changes();
         for entry in changes.audit {
@@ -107,7 +118,9 @@ impl<'a> Rehearsal<'a> {
             };
             let rule =
                 changes.rules.iter().find(|rule| !rule.lifted && rule.action == i32::from(change.action));
-            let reason = rule.filter(|_| change.change == CREATED).map(|rule| without_revision(&rule.reason));
+            let cause = rule.filter(|_| change.change == CREATED).and_then(|rule| rule.cause.as_ref());
+            // A chain would number the revision differently.
+            let reason = cause.map(|cause| format!("policy {}, {}", cause.policy, cause.describe_offence()));
             let first =
                 Ruling { times: 0, first_ms, title: title.clone(), reason: reason.unwrap_or_default() };
             let subject = format!("{} {}", change.kind, change.value);
@@ -117,25 +130,24 @@ impl<'a> Rehearsal<'a> {
     }
 }
 
-/// Removes the revision from a rule's reason, because a chain would number the policy differently.
-fn without_revision(reason: &str) -> String {
-    match (reason.split_once(" revision "), reason.split_once(", rule ")) {
-        (Some((policy, _)), Some((_, rule))) => format!("{policy}, rule {rule}"),
-        _ => reason.to_owned(),
-    }
-}
-
 /// Returns the key of a producer with these groups and this standing, which may sign every type.
 #[must_use]
 pub fn producer_key(tenant: Text<64>, name: Text<64>, groups: Groups, standing_bp: u16) -> KeyRow {
-    let (types, reach) = (List::default(), Reach::default());
+    let (types, reach) = (List::default(), Reach::OwnTenant);
     let terms = Terms { from: Height::ZERO, types, demand: Demand::Ed25519, standing_bp, reach, groups };
-    KeyRow { role: Role::Producer, tenant, subject: name, terms: List::from([terms]), end: None }
+    KeyRow {
+        role: Role::Producer,
+        tenant,
+        subject: name,
+        terms: List::from([terms]),
+        end: None,
+        stolen: false,
+    }
 }
 
 /// Numbers an event and checks its fields. A replay checks no signature, so the event has a blank one.
-pub(crate) fn blank_signed(event: Event, seq: u64) -> Result<SignedEvent, Refusal> {
-    let event = Event { producer: KID.0.as_bytes().to_vec(), seq, ..event };
-    let signatures = signature_list(KID, vec![(Algorithm::Ed25519, vec![0; 64])]);
+pub(crate) fn blank_signed(event: Event, kid: Kid, seq: u64) -> Result<SignedEvent, Refusal> {
+    let event = Event { producer: kid.0.as_bytes().to_vec(), seq, ..event };
+    let signatures = signature_list(kid, vec![(Algorithm::Ed25519, vec![0; 64])]);
     SignedEvent::decode(&BundleDraft::new([(event.encode_to_vec(), [0; 16])]).assemble(signatures))
 }

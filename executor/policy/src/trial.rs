@@ -1,14 +1,16 @@
 //! Reads the `tests` of a policy file, and runs each in the executor, on an empty state with the default policy.
 
 use cybermesh_model::chain::Chain;
-use cybermesh_model::policy::{Action, DAY_MS, Policy};
-use cybermesh_model::rows::KeyRow;
-use cybermesh_proto::Code;
+use cybermesh_model::condition::Facts;
+use cybermesh_model::policy::{Action, Clause, DAY_MS, Policy};
+use cybermesh_model::rows::{KeyRow, Terms};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::{Encryption, Event, Label, Tlp};
 use cybermesh_proto::reader::{ENCAPSULATION_BYTES, SCHEME};
 use cybermesh_proto::wire::{List, Text};
+use cybermesh_proto::{Code, Digest, Kid};
 
 use crate::file::{name, time};
 use crate::rehearsal::{Rehearsal, blank_signed, producer_key};
@@ -28,7 +30,7 @@ pub(crate) struct Trial {
     pub(crate) repeat: u64,
     every_ms: u64,
     event: Event,
-    key: KeyRow,
+    keys: Vec<KeyRow>,
     expected: &'static str,
     /// The position of the event, for errors while the test runs.
     place: FileError,
@@ -72,17 +74,24 @@ impl Trial {
         if repeat == 0 || every_ms > 30 * DAY_MS {
             return Err(yaml.error("`repeat` is at least 1, and `every` is at most 30d"));
         }
-        let groups = List::new(yaml.each("groups", name)?);
-        let groups = groups.ok_or_else(|| yaml.error("a key has at most 8 groups"))?;
+        let mut groups = yaml.each("groups", name)?;
+        groups.sort();
+        let groups = List::new(groups).ok_or_else(|| yaml.error("a key has at most 8 groups"))?;
         let standing_bp = yaml.optional("standing", Yaml::number)?.unwrap_or(10_000);
-        let subject = yaml.optional("producer", name)?.unwrap_or_else(|| Text::of_bytes(b"test"));
-        let key = producer_key(tenant, subject, groups, standing_bp);
+        let mut names = yaml.one_or_each("producer", name)?;
+        if names.is_empty() {
+            names.push(Text::of_bytes(b"test"));
+        }
+        let keys = names
+            .into_iter()
+            .map(|name| producer_key(tenant.clone(), name, groups.clone(), standing_bp))
+            .collect();
         let name =
             yaml.text_or("name", &format!("{repeat} × {} about {}", event.r#type, event.entity_value))?;
         let expected = yaml.required("expect")?.choice("outcome", &OUTCOMES, |outcome| outcome)?;
         let name = name.replace(char::is_control, " ");
-        let trial = Self { name, repeat, every_ms, event, key, expected, place: fields.error("") };
-        blank_signed(trial.numbered(1), 1).map_err(|error| trial.failure(&error))?;
+        let trial = Self { name, repeat, every_ms, event, keys, expected, place: fields.error("") };
+        blank_signed(trial.numbered(1), Kid(Digest::ZERO), 1).map_err(|error| trial.failure(&error))?;
         Ok(trial)
     }
 
@@ -90,6 +99,14 @@ impl Trial {
         let seen = self.outcomes(policy).map_err(|error| self.failure(&*error))?;
         let got = OUTCOMES.into_iter().find(|outcome| seen.contains(outcome));
         Ok(TestResult { name: self.name.clone(), expected: self.expected, got: got.unwrap_or("nothing") })
+    }
+
+    pub(crate) fn is_attack_for(&self, clause: &Clause, key: &KeyRow, terms: &Terms) -> bool {
+        let event = Event { tenant: key.tenant.to_string(), ..self.numbered(1) };
+        let subject = Subject::parse(&event.entity_kind, &event.entity_value);
+        let facts =
+            Facts::new(&event, subject.as_ref(), key.subject.as_str(), &terms.groups, terms.standing_bp);
+        ["block", "propose"].contains(&self.expected) && clause.matches(&facts)
     }
 
     fn failure(&self, error: &dyn std::error::Error) -> FileError {
@@ -109,7 +126,7 @@ impl Trial {
     fn outcomes(&self, policy: &Policy) -> Fallible<Vec<&'static str>> {
         let chain = Chain::without_genesis();
         let mut rehearsal =
-            Rehearsal::new(&chain, vec![Policy::defaults(), policy.clone()], self.key.clone())?;
+            Rehearsal::new(&chain, vec![Policy::defaults(), policy.clone()], self.keys.clone())?;
         let mut seen = Vec::new();
         for seq in 1..=self.repeat {
             match rehearsal.event(self.numbered(seq))? {
@@ -120,9 +137,12 @@ impl Trial {
         }
         seen.extend(rehearsal.rulings.keys().map(|(action, _)| *action));
         let matches = rehearsal.replay.activity(&self.event.tenant, &policy.id)?.matches;
-        let matched =
-            policy.rules.iter().zip(matches).filter(|(rule, count)| *count > 0 && rule.trigger.is_none());
-        seen.extend(matched.map(|(rule, _)| rule.action.name()));
+        let matched = policy
+            .clauses
+            .iter()
+            .zip(matches)
+            .filter(|(clause, count)| *count > 0 && clause.trigger.is_none());
+        seen.extend(matched.map(|(clause, _)| clause.action.name()));
         Ok(seen)
     }
 }

@@ -12,19 +12,18 @@ use cybermesh_model::policy::{Invalid, Policy};
 use cybermesh_model::rows::{KeyRow, Mode, Policies, RuleAction};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::ViewError;
-use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use thiserror::Error;
 
-/// The value of `change` in the audit entry of a proposal.
+/// The value of `change` in the audit entry of a pending rule.
 pub(crate) const PROPOSED: u8 = 3;
 /// At least 1,024 events and changes lie between two compactions, because each one visits all rows.
 pub(crate) const COMPACTION_PERIOD_MIN: usize = 1024;
@@ -73,8 +72,8 @@ pub struct Tally {
     pub blocks: u64,
     /// The length of these periods. A rule that still stands counts until its expiry.
     pub blocked_ms: u64,
-    /// The number of proposals.
-    pub proposals: u64,
+    /// The number of pending rules.
+    pub pending: u64,
     /// The expiries of the standing rules, by origin and action.
     standing: BTreeMap<(i32, i32), u64>,
 }
@@ -94,7 +93,7 @@ pub type Target = [String; 3];
 /// One of the two runs.
 pub struct Run<'a> {
     /// The first records of `control.policy.v1`, up to [`Limits::rules`].
-    pub rules: Vec<PolicyRule>,
+    pub rules: Vec<RuleRecord>,
     /// The number of all such records.
     pub changes: usize,
     /// The number of events that only this run has denied.
@@ -131,7 +130,7 @@ impl<'a> WhatIf<'a> {
         let row = changed.entry(candidate.id.tenant.clone()).or_default();
         let replaced = row.named(candidate.id.name.as_str()).map(|revision| revision.number);
         let mut revision = row.next(candidate, Mode::Enabled);
-        // The id of a proposal covers the revision, so past approvals fit only under the old number.
+        // The id of a pending rule covers the revision, so past approvals fit only under the old number.
         revision.number = replaced.unwrap_or(revision.number);
         *row = row.with(revision)?;
         let run = |policies| {
@@ -154,7 +153,12 @@ impl<'a> WhatIf<'a> {
             let signed = match (&leaf.item, outcome) {
                 (
                     Item::Event(bytes),
-                    Some(Code::EventApplied | Code::EventAppliedLate | Code::PolicyDenied),
+                    Some(
+                        Code::EventApplied
+                        | Code::EventAppliedLate
+                        | Code::VerdictRecorded
+                        | Code::PolicyDenied,
+                    ),
                 ) => SignedEvent::decode(bytes.as_slice())?,
                 (Item::Redrive(bytes), Some(Code::RedriveApplied)) => {
                     SignedRedrive::decode(bytes.as_slice())?.event().clone()
@@ -197,19 +201,18 @@ impl<'a> WhatIf<'a> {
         if event.r#type.starts_with("Verdict.")
             && let Some(subject) = Subject::parse(&event.entity_kind, &event.entity_value)
         {
-            for scope in [&event.tenant, ALL_TENANTS] {
-                let target = [scope, subject.kind.as_str(), subject.value.as_str()].map(String::from);
-                let judged = &mut self.subjects.entry(target).or_default().false_positives;
-                judged.remove(&event.resource);
-                if event.r#type == "Verdict.FalsePositive.v1" {
-                    judged.insert(event.resource.clone());
-                }
+            let target =
+                [event.tenant.as_str(), subject.kind.as_str(), subject.value.as_str()].map(String::from);
+            let judged = &mut self.subjects.entry(target).or_default().false_positives;
+            judged.remove(&event.resource);
+            if event.r#type == "Verdict.FalsePositive.v1" {
+                judged.insert(event.resource.clone());
             }
         }
         Ok(())
     }
 
-    /// Adds the rules and proposals of the current block to the tallies.
+    /// Adds the rules and pending rules of the current block to the tallies.
     fn tally(&mut self, now_ms: u64) {
         for (side, run) in self.runs.iter_mut().enumerate() {
             let changes = run.replay.take_changes();
@@ -219,7 +222,7 @@ impl<'a> WhatIf<'a> {
                     && rule.change == PROPOSED
                 {
                     let target = [rule.scope.to_string(), rule.kind.to_string(), rule.value.to_string()];
-                    self.subjects.entry(target).or_default().runs[side].proposals += 1;
+                    self.subjects.entry(target).or_default().runs[side].pending += 1;
                 }
             }
             for rule in &changes.rules {
@@ -241,7 +244,7 @@ impl<'a> WhatIf<'a> {
     /// those whose blocked time changes most.
     #[must_use]
     pub fn differences(&self) -> Vec<(&Target, &History)> {
-        let counts = |tally: &Tally| (tally.blocks, tally.blocked_ms, tally.proposals);
+        let counts = |tally: &Tally| (tally.blocks, tally.blocked_ms, tally.pending);
         let mut found = Vec::from_iter(&self.subjects);
         found.retain(|(_, history)| counts(&history.runs[0]) != counts(&history.runs[1]));
         found.sort_by_key(|(_, History { runs: [present, candidate], false_positives })| {
@@ -258,7 +261,7 @@ impl Tally {
         if self.blocked_ms < other.blocked_ms { 0 } else { self.blocks.saturating_sub(other.blocks) }
     }
 
-    fn add(&mut self, rule: &PolicyRule, now_ms: u64) {
+    fn add(&mut self, rule: &RuleRecord, now_ms: u64) {
         let end_ms = |tally: &Self| tally.standing.values().copied().fold(now_ms, u64::max);
         let before_ms = end_ms(self);
         self.standing.insert((rule.origin, rule.action), if rule.lifted { 0 } else { rule.expires_at_ms });

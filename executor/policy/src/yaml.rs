@@ -197,6 +197,14 @@ impl Yaml<'_> {
         self.get(name).map_or(Ok(&[][..]), Self::list)?.iter().map(read).collect()
     }
 
+    /// Works like [`Self::each`], and also takes a single value without brackets.
+    pub(crate) fn one_or_each<T>(&self, name: &str, read: fn(&Self) -> Result<T>) -> Result<Vec<T>> {
+        match self.get(name) {
+            Some(single) if single.list().is_err() => Ok(vec![read(single)?]),
+            _ => self.each(name, read),
+        }
+    }
+
     /// Reads an optional text.
     pub(crate) fn text_or(&self, name: &str, default: &str) -> Result<String> {
         self.get(name).map_or(Ok(default), Self::text).map(String::from)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cybermesh_model::policy::{DAY_MS, Policy, Rate, Score, Thresholds};
+use cybermesh_model::policy::{DAY_MS, Policy, Rate};
 use cybermesh_model::rows::{Mode, Policies};
 use cybermesh_policy::{parse, print};
 use serde_json::Value;
@@ -49,16 +49,15 @@ fn shipped_policies_pass_their_tests_and_survive_printing() {
 }
 
 #[test]
-fn times_rates_and_thresholds_have_their_units() {
+fn times_and_rates_have_their_units() {
     let policy = parse(reference()).unwrap().policy;
-    assert_eq!(policy.score, Some(Score::On(Thresholds { deny: 7000, lift: 5000, ttl_ms: 7_200_000 })));
-    let trigger = policy.rules[0].trigger.as_ref().unwrap();
+
+    let trigger = policy.clauses[0].trigger.as_ref().unwrap();
     assert_eq!((trigger.count, trigger.within_ms), (20, 60_000));
     assert_eq!(trigger.for_ms, [600_000, 3_600_000, DAY_MS]);
     assert_eq!(policy.quotas[0].events, Some(Rate { amount: 100, period_ms: 60_000 }));
     assert_eq!(policy.quotas[0].bytes, Some(Rate { amount: 5 << 20, period_ms: 60_000 }));
     assert_eq!(policy.quotas[1].bytes, Some(Rate { amount: 50 << 30, period_ms: 30 * DAY_MS }));
-    assert_eq!(parse(&file("score: off")).unwrap().policy.score, Some(Score::Off(())));
 }
 
 #[test]
@@ -101,7 +100,6 @@ fn schema_has_the_fields_and_words_of_the_parser() {
     let event = "type: A.B.v1, entity_kind: ip, entity_value: 1.2.3.4";
     for (pointer, fields) in [
         ("policy/properties", "@: 1"),
-        ("thresholds/properties", "score: {@: 1}"),
         ("subject/properties", "never_block: [{@: 1}]"),
         ("rule/properties", "rules: [{@: 1}]"),
         ("rule/properties/action/enum", "rules: [{name: a, condition: true, action: @}]"),

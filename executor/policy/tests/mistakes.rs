@@ -26,11 +26,11 @@ fn wrong_field_or_form_names_its_place_and_a_remedy() {
         ("weight: ▶300", "too large"),
         ("weight: ▶0", "between 1 and 100"),
         ("weight: ▶[1]", "not a list"),
-        ("score: ▶false", "write `off`"),
-        ("score: ▶{deny: 7000, lift: 5000}", "`ttl` is missing"),
-        ("score: {deny: 7000, lift: ▶8000, ttl: 1h}", "at most `deny`"),
-        ("score: {deny: 7000, lift: 5000, ttl: ▶60}", "with a unit"),
-        ("score: {deny: 7000, lift: 5000, ttl: ▶99999999999999999d}", "with a unit"),
+        ("score: ▶off", "remove `score`"),
+        ("score: ▶{deny: 7000, lift: 5000, ttl: 1h}", "`condition: subject.score >= 8000"),
+        ("protected: ▶[10.0.0.1]", "only a policy of `*`"),
+        ("propose_if: ▶producer.conduc < 1", "did you mean `producer.conduct`?"),
+        ("rules: [▶{name: a, condition: true}]", "`action` is missing"),
         ("never_block: ▶10.0.0.0/8", "expected a list"),
         ("never_block: [10.0.0.1, ▶10.0.0.0/33]", "a prefix such as"),
         ("never_block: [{▶usr: a}]", "did you mean `user`?"),
@@ -61,7 +61,7 @@ fn wrong_field_or_form_names_its_place_and_a_remedy() {
 }
 
 #[test]
-fn broken_bound_of_a_policy_rule_points_at_its_field() {
+fn broken_bound_of_a_clause_points_at_its_field() {
     let cases = [
         ("action: ▶blok", "did you mean `block`?"),
         ("action: ▶block", "needs `for`"),
@@ -70,9 +70,11 @@ fn broken_bound_of_a_policy_rule_points_at_its_field() {
         ("action: block, for: 1h, within: ▶1m", "a `count` above 1"),
         ("action: block, for: ▶[1h, 31d]", "between 1s and 30d"),
         ("action: block, for: 1h, count: 2, within: 1m, distinct: ▶event.layer", "needs a string"),
+        ("action: block, for: ▶60", "with a unit"),
+        ("action: block, for: ▶99999999999999999d", "with a unit"),
         ("action: deny, for: ▶1h", "only `block`"),
         ("action: count, message: ▶hello", "only `deny`"),
-        ("action: deny}, {name: ▶a, condition: true, action: deny", "two policy rules"),
+        ("action: deny}, {name: ▶a, condition: true, action: deny", "two clauses"),
     ];
     assert_refused(
         cases.map(|(rest, words)| (file(&format!("rules: [{{name: a, condition: true, {rest}}}]")), words)),
@@ -146,4 +148,16 @@ fn hostile_condition_is_refused_without_exhausting_the_stack() {
     };
     assert!(parse(&chain(1022)).is_ok());
     assert!(parse(&chain(1023)).unwrap_err().message.contains("1,024 tests"));
+}
+
+#[test]
+fn deny_ignore_and_quota_cannot_read_the_score_or_the_conduct() {
+    for input in ["subject.score", "subject.producers", "producer.conduct"] {
+        let cases = [
+            format!("rules: [{{name: a, condition: ▶{input} > 1, action: deny}}]"),
+            format!("rules: [{{name: a, condition: ▶{input} > 1, action: ignore}}]"),
+            format!("quotas: [{{per: tenant, events: 1/s, condition: ▶{input} > 1}}]"),
+        ];
+        assert_refused(cases.map(|fields| (file(&fields), "cannot read the score")));
+    }
 }

@@ -4,7 +4,7 @@ use cybermesh_model::condition::{
     Condition, FlagField, Likeness, Node, NumberField, Operand, Order, TextField, trees,
 };
 use cybermesh_model::policy::{
-    Action, DAY_MS, Per, Policy, PolicyId, PolicyRule, Priority, Quota, Rate, Score, Thresholds, Trigger,
+    Action, Clause, DAY_MS, Per, Policy, PolicyId, Priority, Quota, Rate, Trigger,
 };
 use cybermesh_model::subject::{Net, Subject};
 use cybermesh_policy::{compile, parse, print, print_condition};
@@ -68,7 +68,7 @@ fn time(least: u64, most: u64) -> impl Strategy<Value = u64> {
         .prop_map(move |(ms, unit)| (ms / unit * unit).max(least))
 }
 
-fn rule() -> impl Strategy<Value = PolicyRule> {
+fn clause() -> impl Strategy<Value = Clause> {
     let distinct =
         option::of(operand()).prop_map(|text| text.filter(|text| !matches!(text, Operand::Literal(_))));
     let trigger = (1..4_u8, distinct, time(1000, DAY_MS), vec(time(1000, 30 * DAY_MS), 1..4)).prop_map(
@@ -78,7 +78,7 @@ fn rule() -> impl Strategy<Value = PolicyRule> {
         },
     );
     ("[a-z0-9._-]{1,3}|---", condition(), option::of(condition()), select(&Action::ALL[..]), trigger, text())
-        .prop_map(|(name, condition, require, action, trigger, message)| PolicyRule {
+        .prop_map(|(name, condition, require, action, trigger, message)| Clause {
             name: Text::new(&name).unwrap(),
             condition,
             require,
@@ -112,18 +112,17 @@ fn quota() -> impl Strategy<Value = Quota> {
 fn policy() -> impl Strategy<Value = Policy> {
     let subject =
         prop_oneof![net().prop_map(Subject::of), ASCII.prop_map(|name| Subject::parse("user", &name))];
-    let thresholds =
-        time(60_000, DAY_MS).prop_map(|ttl_ms| Score::On(Thresholds { deny: 7000, lift: 0, ttl_ms }));
-    let score = option::of(prop_oneof![Just(Score::Off(())), thresholds]);
-    let lists = (vec(subject, 0..4), vec(rule(), 0..3), vec(quota(), 0..2));
-    (ASCII, text(), score, 0..2000_u32, option::of(1..=100_u8), lists)
-        .prop_map(|(tenant, version, score, max_blocks, weight, (subjects, rules, quotas))| Policy {
+    let tenant = prop_oneof![ASCII, Just("*".to_owned())];
+    let lists = (vec(subject, 0..4), vec(clause(), 0..3), vec(quota(), 0..2));
+    (tenant, text(), option::of(condition()), 0..2000_u32, option::of(1..=100_u8), lists)
+        .prop_map(|(tenant, version, propose_if, max_blocks, weight, (subjects, clauses, quotas))| Policy {
             id: PolicyId { tenant: Text::new(&tenant).unwrap(), name: Text::of_bytes(b"-") },
             version,
-            score,
+            propose_if,
+            protected: subjects.iter().flatten().skip(1).filter(|_| tenant == "*").cloned().collect(),
             never_block: subjects.into_iter().flatten().collect(),
             max_blocks,
-            rules,
+            clauses,
             quotas,
             weight,
         })
@@ -151,8 +150,8 @@ proptest! {
     #[test]
     fn printed_policy_parses_to_the_same_policy(mut policy in policy()) {
         let text = print(&policy);
-        let of_rules = policy.rules.iter_mut().flat_map(|rule| rule.require.iter_mut().chain([&mut rule.condition]));
-        for condition in of_rules.chain(policy.quotas.iter_mut().map(|quota| &mut quota.condition)) {
+        let of_clauses = policy.clauses.iter_mut().flat_map(|clause| clause.require.iter_mut().chain([&mut clause.condition]));
+        for condition in of_clauses.chain(&mut policy.propose_if).chain(policy.quotas.iter_mut().map(|quota| &mut quota.condition)) {
             let nodes = trees(&condition.0).next().map(simplified);
             condition.0 = nodes.filter(|nodes| *nodes != [Node::All(0)]).unwrap_or_default();
         }
@@ -194,9 +193,9 @@ fn letters_that_look_like_others_are_printed_as_escapes() {
 
 #[test]
 fn policy_that_fails_its_check_still_prints_no_further_line() {
-    let mut policy = Policy { version: "1\n  score: off".into(), ..Policy::defaults() };
+    let mut policy = Policy { version: "1\n  weight: 1".into(), ..Policy::defaults() };
     let condition = Condition((0..=u16::MAX).rev().map(Node::Not).collect());
     policy.quotas.push(Quota { condition, per: Per::Tenant, events: None, bytes: None, priority: None });
     let text = print(&policy);
-    assert!(!text.contains("\n  score") && text.contains("<invalid: "), "{text}");
+    assert!(!text.contains("\n  weight") && text.contains("<invalid: "), "{text}");
 }

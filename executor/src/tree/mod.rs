@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_model::rows::{Space, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::{Row, View, ViewError, Writes};
 use cybermesh_proto::Digest;
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
@@ -77,14 +77,14 @@ pub struct TreeUpdate {
     pub subtrees: Vec<Vec<u8>>,
 }
 
-/// A score that holds no rule.
+/// A subject's row with its age.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OldScore<'a> {
     /// The id of the score's subtree.
     pub subtree: &'a [u8],
     /// The hash of the score's key.
     pub hash: Digest,
-    /// The time of the score's last finding, in ms.
+    /// The time from which the row ages, in ms.
     pub ages_from_ms: u64,
 }
 
@@ -139,7 +139,7 @@ impl Tree {
             .map(|leaf| leaf.0)
     }
 
-    /// Returns the scores of a scope that hold no rule, ascending by their last finding and then by hashed key.
+    /// Returns the scores of a scope by their age and then by hashed key.
     pub fn oldest_scores(&self, scope: &str) -> impl Iterator<Item = OldScore<'_>> + use<'_> {
         self.subtree(&keys::subtree(Space::Subjects, scope)).into_iter().flat_map(|found| {
             let leaves = found.rows.oldest();
@@ -299,7 +299,7 @@ impl RowLeaf {
         if key.len() > STATE_KEY_BYTES_MAX || value.len() > STATE_VALUE_BYTES_MAX {
             return Err(ViewError::Fault(format!("a row with a key of {} bytes is too large", key.len())));
         }
-        let stamp = if Space::of(key) == Some(Space::Subjects) { ScoreRow::peek_unheld(value) } else { None };
+        let stamp = if Space::of(key) == Some(Space::Subjects) { SubjectRow::peek_age(value) } else { None };
         Ok(Self { value: value_hash(value), stamp: stamp.unwrap_or(NEVER) })
     }
 }

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::{self, Tree, TreeView as _};
 use cybermesh_model::rows::{Space, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::Writes;
-use cybermesh_proto::access::all_tenants;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::encode_canonical;
@@ -48,13 +47,13 @@ pub fn numbers() -> Vec<u16> {
     (0..).zip(SUBTREES).flat_map(|(index, (.., keys))| index * SPAN..index * SPAN + keys).collect()
 }
 
-/// Returns the value of a row. Every fifth score holds a rule, and the times have every length of encoding.
+/// Returns the value of a row. Every fifth score holds a and the times have every length of encoding.
 fn value(key: &[u8], number: u8) -> Vec<u8> {
     if Space::of(key) != Some(Space::Subjects) {
         return vec![number; usize::from(number) % 40];
     }
-    let rule = number.is_multiple_of(5).then(all_tenants);
-    encode_canonical(&ScoreRow { ages_from_ms: (1 << (number % 48)) - 1, rule, ..ScoreRow::default() })
+
+    encode_canonical(&SubjectRow { ages_from_ms: (1 << (number % 48)) - 1, ..SubjectRow::default() })
 }
 
 pub fn height(number: usize) -> Height {

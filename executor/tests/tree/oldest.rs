@@ -1,7 +1,7 @@
 //! Tests that the tree names the oldest scores of a scope.
 
 use cybermesh_model::rows::{Space, decode, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_proto::state_proof::key_hash;
 use proptest::prelude::*;
 
@@ -11,17 +11,15 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn scores_without_a_rule_come_by_age_and_then_by_hash(blocks in blocks()) {
+    fn scores_come_by_age_and_then_by_hash(blocks in blocks()) {
         let history = History::of(&blocks);
         for (number, state) in history.heights.iter().enumerate() {
             for scope in ["acme", "acme-2", "*"] {
                 let subtree = keys::subtree(Space::Subjects, scope);
                 let mut expected = Vec::new();
                 for (key, value) in state.rows.iter().filter(|(key, _)| key.starts_with(&subtree)) {
-                    let score: ScoreRow = decode(key, value).unwrap();
-                    if score.rule.is_none() {
-                        expected.push((score.ages_from_ms, key_hash(key)));
-                    }
+                    let score: SubjectRow = decode(key, value).unwrap();
+                    expected.push((score.ages_from_ms, key_hash(key)));
                 }
                 expected.sort();
                 let tree = history.tree(number);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::{DenyRules, UnsignedEvent};
+use cybermesh_client::{DenyClauses, UnsignedEvent};
 use cybermesh_ingest::kafka::{Connection, KafkaError, TopicPartition};
 use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_proto::Kid;
@@ -34,7 +34,7 @@ const PAUSE_FACTOR: u32 = 9;
 /// Signs the events of each source with its key, and looks that key up on the chain.
 pub trait GatewaySigner {
     /// Returns the ID of the signing key, and the newest known `deny` rules for it.
-    fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyRules>), String>;
+    fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyClauses>), String>;
 
     /// Returns the keys for a batch with these persons, or `None` if the source has to wait for them.
     fn keys(&self, source: &Source, names: &[String]) -> Option<BatchKeys>;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::submitter::{StreamState, first_recent_state};
-use cybermesh_client::{Counter, DECISION_AGE_MS_MAX, DenyRules, KeySigner, UnsignedEvent};
+use cybermesh_client::{Counter, DECISION_AGE_MS_MAX, DenyClauses, KeySigner, UnsignedEvent};
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::Failure;
 use cybermesh_service::persons::{PersonSettings, PersonStore};
@@ -52,8 +52,8 @@ impl Key {
     }
 
     /// Returns the newest rules that a node has proven to this process.
-    pub(crate) fn deny_rules(&self) -> Option<Arc<DenyRules>> {
-        self.proven.borrow().as_ref().map(|state| Arc::clone(&state.deny_rules))
+    pub(crate) fn deny_clauses(&self) -> Option<Arc<DenyClauses>> {
+        self.proven.borrow().as_ref().map(|state| Arc::clone(&state.deny_clauses))
     }
 
     /// Returns the newest proven readers, or none if their proof is too old to rule out replaced keys.
@@ -73,7 +73,7 @@ impl Key {
     }
 
     /// Asks the nodes for the rules. Without an answer, the known rules stay.
-    pub(crate) async fn read_deny_rules(&self) {
+    pub(crate) async fn read_deny_clauses(&self) {
         match first_recent_state(&self.signer, 0).await {
             Ok(state)
                 if self
@@ -87,12 +87,12 @@ impl Key {
     }
 
     /// Keeps the rules up to date, without end.
-    pub(crate) async fn follow_deny_rules(&self) {
+    pub(crate) async fn follow_deny_clauses(&self) {
         let mut ticks = interval(REFRESH_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            self.read_deny_rules().await;
+            self.read_deny_clauses().await;
         }
     }
 }

@@ -44,7 +44,7 @@ mod watcher;
 
 pub(crate) use batch::Batch;
 
-pub use cybermesh_client::{DenyRules, UnsignedEvent};
+pub use cybermesh_client::{DenyClauses, UnsignedEvent};
 pub use dead_stream::{DeadEntry, DeadStream};
 pub use encryption::BatchKeys;
 pub use kafka_source::{Gateway, GatewayError, GatewaySigner};

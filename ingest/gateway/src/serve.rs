@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::time::Duration;
 
 use cybermesh_client::submitter::first_recent_state;
-use cybermesh_client::{DenyRules, UnsignedEvent};
+use cybermesh_client::{DenyClauses, UnsignedEvent};
 use cybermesh_ingest::kafka::{Connection, TopicSpec, ensure_topics, is_embedded};
 use cybermesh_proto::Kid;
 use cybermesh_service::metrics::{readiness, start_alone};
@@ -85,12 +85,12 @@ fn run_sources(
 
     let of_sockets = settings.sockets.iter().map(|source| &source.key);
     let following = keys.among(settings.sources.iter().map(|source| &source.key).chain(of_sockets));
-    let first_reads = join_all(following.iter().map(|key| key.read_deny_rules()));
+    let first_reads = join_all(following.iter().map(|key| key.read_deny_clauses()));
     if runtime.block_on(async { timeout(FIRST_READ_TIMEOUT, first_reads).await }).is_err() {
         tracing::warn!(event = "gateway_unchecked", error = "no node has proven the policies in time");
     }
     let upkeep = futures::future::join(
-        join_all(following.iter().map(|key| key.follow_deny_rules())),
+        join_all(following.iter().map(|key| key.follow_deny_clauses())),
         keep_logging_counts(settings),
     );
     let (shutdown_tx, shutdown) = sync_channel::<()>(1);
@@ -199,9 +199,9 @@ fn key_of<'k>(keys: &'k Keys, source: &Source) -> Result<&'k Arc<Key>, String> {
 }
 
 impl GatewaySigner for &Keys {
-    fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
+    fn producer(&self, source: &Source) -> Result<(Kid, Arc<DenyClauses>), String> {
         let key = key_of(self, source)?;
-        Ok((key.signer.kid(), key.deny_rules().ok_or("no node has proven the policies yet")?))
+        Ok((key.signer.kid(), key.deny_clauses().ok_or("no node has proven the policies yet")?))
     }
 
     fn keys(&self, source: &Source, names: &[String]) -> Option<BatchKeys> {

@@ -38,8 +38,8 @@ pub struct Settings {
     pub network: String,
     /// The `tenant` field of all events.
     pub tenant: String,
-    /// The presets that the sources use.
-    pub presets: BTreeSet<String>,
+    /// The preset and the key file of each source, as far as it names them.
+    pub presets: BTreeSet<(Option<String>, Option<PathBuf>)>,
     /// The Kafka topics.
     pub sources: Vec<Source>,
     /// The files, journals, Redis streams and HTTP paths.
@@ -311,7 +311,7 @@ impl Settings {
             listen: file.listen,
             tls: file.tls,
             readers: BTreeSet::new(),
-            presets: file.source.iter().filter_map(|table| table.preset.clone()).collect(),
+            presets: file.source.iter().map(|table| (table.preset.clone(), table.key.clone())).collect(),
             has_persons: file.source.iter().any(|table| table.person.is_some()),
             persons: file.persons,
         };

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use cybermesh_client::{DenyRules, UnsignedEvent};
+use cybermesh_client::{DenyClauses, UnsignedEvent};
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::{Digest, Kid, Refusal};
 use serde::Deserialize;
@@ -61,7 +61,7 @@ impl Stream {
         &mut self,
         mapped: Result<Vec<Fields>, Refusal>,
         mapping: &Mapping,
-        rules: &DenyRules,
+        rules: &DenyClauses,
         keys: &BatchKeys,
     ) -> (Vec<UnsignedEvent>, Option<Refusal>) {
         let (mut events, mut refused) = (Vec::new(), None);
@@ -88,7 +88,7 @@ impl Stream {
 }
 
 /// Applies the `deny` rules to an event as the nodes will see it. The event is decoded only if there are rules.
-fn check(rules: &DenyRules, event: &UnsignedEvent) -> Result<(), Refusal> {
+fn check(rules: &DenyClauses, event: &UnsignedEvent) -> Result<(), Refusal> {
     if rules.fingerprint().is_empty() {
         Ok(())
     } else {
@@ -116,7 +116,7 @@ impl Origin {
     /// Returns the origin of a partition's events. The `deny` rules belong to it, because a denied event uses no number.
     /// So do the reader's keys, because other keys give other bytes.
     #[must_use]
-    pub fn of_partition(producer: Kid, mapping: &Mapping, rules: &DenyRules, keys: &BatchKeys) -> Self {
+    pub fn of_partition(producer: Kid, mapping: &Mapping, rules: &DenyClauses, keys: &BatchKeys) -> Self {
         Self { producer, mapping: mapping.fingerprint() + rules.fingerprint() + &keys.fingerprint() }
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use cybermesh_effects::Account;
 use cybermesh_effects::items::bundle;
 use cybermesh_gateway::{
-    BatchKeys, DenyRules, Gateway, GatewayError, GatewaySigner, Settings, Source, StartAt, StreamProgress,
+    BatchKeys, DenyClauses, Gateway, GatewayError, GatewaySigner, Settings, Source, StartAt, StreamProgress,
     UnsignedEvent,
 };
 use cybermesh_ingest::kafka::{Connection, Polled, Reader, Sender, TopicPartition, TopicSpec, ensure_topics};
@@ -64,7 +64,7 @@ impl<'a> TestSigner<'a> {
 }
 
 impl GatewaySigner for TestSigner<'_> {
-    fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyRules>), String> {
+    fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyClauses>), String> {
         Ok((self.account.kid(), Arc::default()))
     }
 

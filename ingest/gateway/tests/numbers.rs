@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use cybermesh_gateway::{
-    BacklogWatch, BatchKeys, Checkpoint, Counts, DenyRules, Origin, Settings, Source, StartAt, Stream,
+    BacklogWatch, BatchKeys, Checkpoint, Counts, DenyClauses, Origin, Settings, Source, StartAt, Stream,
     StreamProgress, TRANSACTION_RECORDS_MAX, Watermarks, resume_point,
 };
 use cybermesh_ingest::source::Record;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::rows::{Mode, Policies, Terms};
 use cybermesh_proto::event::{BareEvent, Demand};
+use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::{Digest, Height, Kid};
 use proptest::prelude::*;
 
@@ -44,7 +45,7 @@ fn source(which: &str) -> Source {
 }
 
 /// Returns rules that deny each event whose subject ends in 7.
-fn deny_rules() -> DenyRules {
+fn deny_clauses() -> DenyClauses {
     let file = "policy: {name: p, version: '1', tenant: t, rules: [{name: r, action: deny, condition: 'subject.value.endsWith(\"7\")'}]}";
     let revision = Policies::default().next(cybermesh_policy::parse(file).unwrap().policy, Mode::Enabled);
     let terms = Terms {
@@ -52,17 +53,17 @@ fn deny_rules() -> DenyRules {
         types: Default::default(),
         demand: Demand::AllKeys,
         standing_bp: 0,
-        reach: Default::default(),
+        reach: Reach::OwnTenant,
         groups: Default::default(),
     };
-    DenyRules::new(&InForce::new([Policies { changes: 1, current: vec![revision] }]), "sensor", &terms)
+    DenyClauses::new(&InForce::new([Policies { changes: 1, current: vec![revision] }]), "sensor", &terms)
 }
 
 struct Model {
     records: Vec<Record>,
     low: u64,
     sources: [Source; 2],
-    rules: [DenyRules; 2],
+    rules: [DenyClauses; 2],
     committed: Option<(u64, String)>,
     /// All events ever sent, by sequence number.
     sent: BTreeMap<u64, BTreeSet<Vec<u8>>>,
@@ -82,7 +83,7 @@ impl Model {
             records: (0..600).map(record).collect(),
             low: 0,
             sources,
-            rules: [DenyRules::default(), deny_rules()],
+            rules: [DenyClauses::default(), deny_clauses()],
             committed: None,
             sent: BTreeMap::new(),
         }
@@ -152,7 +153,7 @@ fn run() -> impl Strategy<Value = Step> {
 
 #[test]
 fn denied_event_is_not_signed_and_uses_no_number() {
-    let (source, rules, keys) = (source("a"), deny_rules(), &BatchKeys::default());
+    let (source, rules, keys) = (source("a"), deny_clauses(), &BatchKeys::default());
     let mut stream =
         Stream::new(0, Origin::of_partition(Kid(Digest::ZERO), &source.mapping, &rules, keys), 1);
     let mut next = |value: &str| {
@@ -161,7 +162,7 @@ fn denied_event_is_not_signed_and_uses_no_number() {
             stream.next_events(source.mapping.events(&record), &source.mapping, &rules, keys);
         (events.len(), refusal.map(|refusal| refusal.note.to_string()), stream.checkpoint().next_seq)
     };
-    assert_eq!(next(r#"{"a":"7"}"#), (0, Some("policy t/p revision 1, rule r".into()), 1));
+    assert_eq!(next(r#"{"a":"7"}"#), (0, Some("policy t/p revision 1, clause r".into()), 1));
     assert_eq!(next(r#"{"b":"8"}"#), (0, None, 1));
     assert_eq!(next(r#"{"a":"8"}"#), (1, None, 2));
     assert_eq!(source.mapping.tally().counts(), Counts { events: 1, filtered: 1, refused: 1 });
@@ -224,7 +225,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn changed_deny_rules_never_reuse_a_sequence_number(
+    fn changed_deny_clauses_never_reuse_a_sequence_number(
         steps in prop::collection::vec(
             prop_oneof![
                 2 => run(),

@@ -18,13 +18,13 @@ use std::sync::Arc;
 use cybermesh_api::pb;
 use cybermesh_executor::tree::Tree;
 use cybermesh_model::rows::keys::{self, Key};
-use cybermesh_model::rows::{Peer, RuleRow, Space};
+use cybermesh_model::rows::{PEER_BYTES_MAX, Peer, RULE_BYTES_MAX, RuleRow, Space};
 use cybermesh_model::view::Writes;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::{DELETED, EMPTY_STATE, EntryProof, key_hash, scope_of, value_hash};
-use cybermesh_proto::wire::{Wire as _, decode_canonical, encode_canonical};
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 
 /// Changes may have 16,384 rows more than the old and the new subtree together, for rules that came and went in
@@ -224,7 +224,7 @@ impl Row {
     }
 
     fn bytes_max(id: &[u8]) -> usize {
-        if Space::of(id) == Some(Space::Peers) { Peer::BYTES_MAX } else { RuleRow::BYTES_MAX }
+        if Space::of(id) == Some(Space::Peers) { PEER_BYTES_MAX } else { RULE_BYTES_MAX }
     }
 
     fn rule(&self) -> Option<Arc<RuleRow>> {

@@ -18,7 +18,7 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::{DenyRules, sign_bundle};
+use crate::{DenyClauses, sign_bundle};
 
 /// JSON escapes can make an event six times as long as its bytes.
 pub const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
@@ -112,7 +112,7 @@ impl Draft {
     }
 
     /// Signs events as one bundle, unless an event is malformed, is out of sequence, or is denied by one of the rules.
-    pub fn sign(drafts: Vec<Self>, keys: &KeySet, rules: &DenyRules) -> Result<Bundle, Failure> {
+    pub fn sign(drafts: Vec<Self>, keys: &KeySet, rules: &DenyClauses) -> Result<Bundle, Failure> {
         Self::sign_for(None, drafts, keys, rules)
     }
 
@@ -127,7 +127,7 @@ impl Draft {
         reader: Option<&Reader>,
         drafts: Vec<Self>,
         keys: &KeySet,
-        rules: &DenyRules,
+        rules: &DenyClauses,
     ) -> Result<Bundle, Failure> {
         let (kid, count) = (keys.key_list().kid(), drafts.len());
         let invalid = |refusal| Failure::refused("the event is invalid and was not signed", refusal);

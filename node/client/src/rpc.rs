@@ -219,7 +219,7 @@ impl Client {
         self.reply_of(self.queries().count_events(request).await)
     }
 
-    /// Returns an unproven page of the changes of rules and proposals.
+    /// Returns an unproven page of the changes of rules and pending rules.
     pub async fn list_rule_changes(
         &self,
         request: pb::ListRuleChangesRequest,

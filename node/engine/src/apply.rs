@@ -113,7 +113,10 @@ impl Applier {
                 self.result = Some(executed);
             }
             Err(reason) => {
-                self.shared.halt(format!("height {} cannot be executed: {reason}", block.header.height))
+                let remedy =
+                    "if other nodes say the same, see docs/operating/upgrades.md#all-nodes-halt-at-one-block";
+                self.shared
+                    .halt(format!("height {} cannot be executed: {reason}; {remedy}", block.header.height));
             }
         }
     }

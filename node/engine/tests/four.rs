@@ -67,7 +67,7 @@ fn no_batch_is_ordered_twice_while_results_are_written() {
 #[test]
 fn resubmitted_decided_items_are_known_and_not_ordered_again() {
     run(async |cluster| {
-        let parameter = Parameter { name: "rule_ttl_ms".into(), value: 3_600_000 };
+        let parameter = Parameter { name: "half_life_ms".into(), value: 3_600_000 };
         let action = || Action::ChangeParameters(ChangeParameters { parameters: vec![parameter.clone()] });
         let governed = cluster.govern(action()).await;
         let events: Vec<_> = (1..=50).map(|seq| cluster.event(seq)).collect();

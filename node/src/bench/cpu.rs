@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::ToSocketAddrs;
 use std::time::{Duration, Instant};
 
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::event::{Bundle, Demand, Signer, verify_batch};
 
+use crate::admin;
 use crate::produce::Producer;
 
 /// Length of a clock tick in `/proc`, which counts 100 ticks per second on every Linux.
@@ -22,11 +24,29 @@ pub(super) const VERIFY_BATCH: usize = 256;
 /// Duration of the signature measurement: 50 clock ticks.
 const MEASURE_FOR: Duration = Duration::from_millis(500);
 
-/// A process on this machine.
+/// A node. Only `dev` knows the ids of its processes, which also give the time of each thread.
 #[derive(Clone)]
 pub(crate) struct Process {
     pub(crate) name: String,
-    pub(crate) pid: u32,
+    pub(crate) pid: Option<u32>,
+    /// The address of the node's metrics.
+    pub(crate) admin: Option<String>,
+}
+
+impl Process {
+    fn used(&self) -> Option<CpuTime> {
+        if let Some(pid) = self.pid {
+            return used(pid);
+        }
+        let metrics = self
+            .admin
+            .as_ref()?
+            .to_socket_addrs()
+            .ok()?
+            .find_map(|address| admin::get(address, "/metrics").ok())?;
+        let seconds = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "))?;
+        Some(CpuTime { us: (seconds.parse::<f64>().ok()? * 1e6) as u64, threads: BTreeMap::new() })
+    }
 }
 
 /// The CPU time that a process has used.
@@ -46,7 +66,7 @@ pub(crate) struct CpuMeter {
 impl CpuMeter {
     /// Starts the measurement.
     pub(crate) fn start(nodes: &[Process]) -> Self {
-        let nodes = nodes.iter().filter_map(|node| Some((node.clone(), used(node.pid)?))).collect();
+        let nodes = nodes.iter().filter_map(|node| Some((node.clone(), node.used()?))).collect();
         Self { nodes, own_us: own_us() }
     }
 
@@ -54,7 +74,7 @@ impl CpuMeter {
     /// are omitted.
     pub(crate) fn read(&self) -> (Vec<(String, CpuTime)>, u64) {
         let since =
-            |(node, before): &(Process, CpuTime)| Some((node.name.clone(), used(node.pid)?.since(before)));
+            |(node, before): &(Process, CpuTime)| Some((node.name.clone(), node.used()?.since(before)));
         (self.nodes.iter().filter_map(since).collect(), own_us().saturating_sub(self.own_us))
     }
 }

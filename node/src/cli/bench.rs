@@ -66,8 +66,9 @@ pub(super) fn run(bench: &Bench) -> Result<Answer, Failure> {
         bundle: bench.bundle,
         signature_mode: bench.signatures,
     };
-    let process = |node: &Endpoint| Some(Process { name: node.name.clone(), pid: node.pid? });
-    let nodes: Vec<_> = cluster.nodes.iter().filter_map(process).collect();
+    let process =
+        |node: &Endpoint| Process { name: node.name.clone(), pid: node.pid, admin: node.admin.clone() };
+    let nodes: Vec<_> = cluster.nodes.iter().map(process).collect();
     block_on(async {
         let mut clients = connect(&cluster).await?;
         let mut producers = open_producers(bench, &cluster, &mut clients).await?;

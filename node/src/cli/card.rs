@@ -68,8 +68,9 @@ pub(super) struct Combine {
     /// Public keys (.pub) of an administrator (repeatable).
     #[arg(long, value_name = "FILE", required = true)]
     administrator: Vec<PathBuf>,
-    /// Name and public keys (.pub) of a producer (repeatable).
-    #[arg(long, value_name = "NAME=FILE")]
+    /// Name and public keys (.pub) of a producer (repeatable). A sensor needs the groups of its presets, as in
+    /// sensor:sshd,suricata=sensor.key.pub.
+    #[arg(long, value_name = "NAME[:GROUPS]=FILE")]
     producer: Vec<String>,
     /// Public keys (.pub) of a producer that signs rules for any tenant, and verdicts on findings of --tenant.
     #[arg(long, value_name = "FILE")]

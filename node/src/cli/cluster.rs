@@ -100,6 +100,7 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let unlisted = if nodes.is_single() { Vec::new() } else { unlisted(&reports) };
     let all = reports.len() + unlisted.len();
     let is_too_old = reports.iter().any(|report| matches!(report.answer, Err(ClientError::TooNew { .. })));
+    let has_begun = reports.iter().flat_map(|report| &report.answer).any(|(status, ..)| status.certified > 0);
     let headline = match newest {
         _ if conflict => {
             "SAFETY VIOLATION: two decisions are certified at one height; more validators are faulty than the cluster tolerates".into()
@@ -108,6 +109,7 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
         Some(newest) => {
             format!("{ready} of {all} nodes ready; certified up to height {}", newest.height)
         }
+        None if has_begun => format!("{ready} of {all} nodes ready; no node proves its certified height"),
         None => format!("{ready} of {all} nodes ready; nothing is certified yet"),
     };
     let mut answer = Answer::new(headline).field("chain", cluster.chain.0.to_string());

@@ -20,7 +20,6 @@ use std::{fs, io};
 use clap::Args;
 use cybermesh_client::{Endpoints, OwnProducer};
 use cybermesh_proto::Digest;
-use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_server::home::{
     CLIENT_TOKEN, Cluster, ClusterPlan, FirstClient, KeyProtection, NodePlan, OPERATOR_KEY, ProducerPlan,
@@ -29,11 +28,12 @@ use cybermesh_server::home::{
 use cybermesh_service::{Failure, files};
 
 use super::agent::first_ticket;
-use super::first_changes::{self, TRIAL_POLICIES, add_policies};
+use super::first_changes::{self, ALL_PRESETS, add_policies};
 use super::init::{endpoint, write_endpoints};
 use super::nodes::{copy_file, read_endpoints, read_token, write_client_folder};
 use super::output::Answer;
 use crate::local::{DETECTOR, SENSOR, SENSOR_KEY};
+use crate::presets::SENSOR_GROUPS;
 
 /// The names of the nodes, which are also their host names and their volumes.
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
@@ -90,7 +90,7 @@ pub(super) fn init(Volumes { folder }: &Volumes) -> Result<Answer, Failure> {
     write_endpoints(folder, &cluster, &[BROKER.to_owned()])?;
     write_services(folder, &cluster)?;
     write_grafana_password(folder)?;
-    let mut changes = add_policies(&TRIAL_POLICIES.map(String::from), None)?;
+    let mut changes = add_policies(&[ALL_PRESETS.into()], None)?;
     changes.push(write_host(folder, &cluster)?);
     first_changes::write(&cluster, &KeyProtection::Unencrypted, changes)?;
     // If a power cut brought the marker back, the next run would delete a running chain.
@@ -188,7 +188,13 @@ fn plan() -> ClusterPlan {
         http: at(2),
         admin: at(3),
     };
-    let producer = |name| ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector(name, TENANT) };
+    let producer = |name| {
+        ProducerPlan::detector(name, TENANT).in_groups(if name == SENSOR {
+            &SENSOR_GROUPS
+        } else {
+            &["anomalies"]
+        })
+    };
     let settings = [
         ("access.token_replaces_certificate", "true"),
         // Only the services of the private network reach the admin port, and Docker chooses their addresses.

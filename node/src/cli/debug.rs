@@ -57,7 +57,7 @@ fn report(Report { home, out }: &Report) -> Result<Answer, Failure> {
     let home = home.folder()?;
     // The report is useful even if the settings do not load: the checks then report the reason.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);
-    let metrics = admin.and_then(|admin| health::get(admin, "/metrics").ok()).unwrap_or_default();
+    let metrics = admin.and_then(|admin| crate::admin::get(admin, "/metrics").ok()).unwrap_or_default();
     let report = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "written": utc_from_ms(now_ms()),

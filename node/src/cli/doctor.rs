@@ -16,9 +16,9 @@ use cybermesh_server::home::Home;
 use cybermesh_service::{Exit, Failure};
 use serde::Deserialize;
 
+use super::bridge;
 use super::node_home::NodeHome;
 use super::output::{Answer, plural};
-use super::{bridge, health};
 
 /// Timeout for a TCP connection to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ pub(super) fn examine(folder: &Path) -> Answer {
 }
 
 fn run_checks(home: &Home) -> Vec<Check> {
-    let mut results = match health::get(home.config.admin.listen, "/v1/health") {
+    let mut results = match crate::admin::get(home.config.admin.listen, "/v1/health") {
         Ok(body) => parse(&body),
         Err(_) => check_stopped(home),
     };

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_answers::{format_bp, pb};
-use cybermesh_client::{DRAFT_BYTES_MAX, DenyRules, Draft};
+use cybermesh_client::{DRAFT_BYTES_MAX, DenyClauses, Draft};
 use cybermesh_keys::{Fast, KeySet, read_public_file};
 use cybermesh_proto::Digest;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
@@ -148,7 +148,7 @@ fn sign_file(sign: &Sign, keys: &KeySet, out: &Path) -> Result<Answer, Failure> 
         (Some(name), Some(first)) => Some(reader::proven(&sign.nodes, first.tenant(), name)?),
         _ => None,
     };
-    let bundle = Draft::sign_for(reader.as_ref(), drafts, keys, &DenyRules::default())?;
+    let bundle = Draft::sign_for(reader.as_ref(), drafts, keys, &DenyClauses::default())?;
     let record = bundle.received();
     warn_without_confidence(bundle.events().iter().map(|signed| signed.event()));
     if out == Path::new("-") {

@@ -20,20 +20,14 @@ use super::person::PersonsArg;
 use super::policy::{parse_policy, tested_policy};
 use crate::presets::POLICIES;
 
-/// The name that stands for the policies of all presets.
+/// The name that stands for all ready policies.
 pub(super) const ALL_PRESETS: &str = "all";
-/// This policy trusts two producers by name, so `all` leaves it out.
-const ANOMALIES: &str = "anomalies";
-/// The policies of `dev` and of compose.
-pub(super) const TRIAL_POLICIES: [&str; 2] = [ALL_PRESETS, ANOMALIES];
 
 /// Returns the policies of these presets or files.
 pub(super) fn named_policies(names: &[String]) -> Result<Vec<Policy>, Failure> {
     let mut policies = Vec::new();
     for name in names {
-        let presets = POLICIES
-            .iter()
-            .filter(|(preset, _)| name == preset || (name == ALL_PRESETS && *preset != ANOMALIES));
+        let presets = POLICIES.iter().filter(|(preset, _)| name == preset || name == ALL_PRESETS);
         let before = policies.len();
         for (preset, text) in presets {
             policies.push(parse_policy(Path::new(preset), text)?.policy);

@@ -1,8 +1,7 @@
 //! `cybermesh health`: a readiness probe for supervisors and for container images without a shell.
 
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::io::{self};
+use std::net::SocketAddr;
 
 use clap::Args;
 use cybermesh_server::config::Config;
@@ -12,11 +11,7 @@ use serde_json::Value;
 
 use super::node_home::NodeHome;
 use super::output::Answer;
-
-/// Timeout for the admin port, which answers without disk access.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum response size, far above the size of the metrics page.
-const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+use crate::admin::get;
 
 #[derive(Args)]
 pub(super) struct Health {
@@ -85,14 +80,4 @@ fn bus_problem(listen: SocketAddr) -> Option<String> {
 /// Fetches and parses `/readyz`.
 pub(super) fn readiness(listen: SocketAddr) -> io::Result<Value> {
     Ok(serde_json::from_str(&get(listen, "/readyz")?).unwrap_or_default())
-}
-
-/// Fetches the body of `path` from the admin port.
-pub(super) fn get(listen: SocketAddr, path: &str) -> io::Result<String> {
-    let mut socket = TcpStream::connect_timeout(&listen, TIMEOUT)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    socket.take(RESPONSE_BYTES_MAX).read_to_string(&mut answer)?;
-    Ok(answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default())
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use cybermesh_client::{Endpoint, Endpoints};
-use cybermesh_proto::genesis::Reach;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_server::config::{Host, Setting as _};
@@ -43,8 +43,9 @@ pub(super) struct Init {
     /// Number of administrators.
     #[arg(long, default_value_t = 3)]
     administrators: u8,
-    /// Create and register keys for a producer with this name (repeatable).
-    #[arg(long, value_name = "NAME")]
+    /// Create and register keys for a producer with this name (repeatable). A ready policy acts only for the keys in its
+    /// group, so name a sensor with its presets, such as sensor:sshd,suricata.
+    #[arg(long, value_name = "NAME[:GROUPS]")]
     producer: Vec<String>,
     /// Create and register `operator.key`, which signs rules for any tenant, and verdicts on findings of
     /// --tenant.
@@ -102,7 +103,7 @@ pub(super) struct ChainArgs {
     /// Tenant of the first producers.
     #[arg(long, default_value = "default", value_parser = super::rule_rows::parse_one_tenant)]
     pub(super) tenant: String,
-    /// Subject that no rule may ever deny, such as ip=192.0.2.1 (repeatable).
+    /// Subject that no rule may deny, such as ip=192.0.2.1 (repeatable).
     #[arg(long, value_name = "KIND=VALUE")]
     protect: Vec<String>,
     /// Number of partitions of each outbound topic. The number cannot be changed later.
@@ -113,6 +114,17 @@ pub(super) struct ChainArgs {
 impl ChainArgs {
     /// Returns a plan without nodes and producers, for `count` new administrators.
     pub(super) fn plan(&self, count: u8) -> Result<ClusterPlan, Failure> {
+        let protected = pairs(&self.protect, "--protect", "kind=value")?;
+        for (kind, value) in &protected {
+            if !Subject::parse(kind, value).is_some_and(|subject| subject.kind().has_score()) {
+                let remedy =
+                    "write a subject that a rule could name, such as ip=192.0.2.1 or cidr=192.0.2.0/24";
+                return Err(Failure::usage(
+                    format!("--protect {kind}={value} would protect nothing"),
+                    remedy,
+                ));
+            }
+        }
         Ok(ClusterPlan {
             network: self.network.clone(),
             scheme: match self.scheme {
@@ -120,16 +132,17 @@ impl ChainArgs {
                 SchemeArg::Ed25519 => Scheme::Ed25519,
             },
             administrators: Administrators { threshold: self.threshold, count },
-            protected: pairs(&self.protect, "--protect", "kind=value")?,
+            protected,
             partitions: self.partitions,
             first_client: FirstClient::Certificate,
             ..ClusterPlan::local(0, 0)
         })
     }
 
-    /// Producers need corroboration until the administrators amend their keys.
-    pub(super) fn producer(&self, name: &str) -> ProducerPlan {
-        ProducerPlan { reach: Reach::default(), ..ProducerPlan::detector(name, &self.tenant) }
+    /// Reads `NAME` or `NAME:GROUP,GROUP`.
+    pub(super) fn producer(&self, text: &str) -> ProducerPlan {
+        let (name, groups) = text.split_once(':').unwrap_or((text, ""));
+        ProducerPlan::detector(name, &self.tenant).in_groups(&Vec::from_iter(groups.split_terminator(',')))
     }
 }
 

@@ -1,19 +1,22 @@
 //! Signs an operator's events, sends them, and waits for their proven outcomes. Network, tenant and sequence number
 //! come from the cluster, so the commands keep no state. The events use a reserved stream.
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use cybermesh_answers::{ms, pb};
-use cybermesh_client::{Client, Cluster, ProvenItem, next_seq};
+use cybermesh_client::{Backoff, Client, Cluster, ProvenItem, next_seq};
 use cybermesh_keys::Signer as _;
 use cybermesh_model::policy::DAY_MS;
-use cybermesh_model::rows::{ProducerId, RuleAction};
+use cybermesh_model::rows::{Marks, ProducerId, RuleAction, Stream, keys};
 use cybermesh_model::subject::Subject;
-use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::event::Bundle;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
+use cybermesh_proto::{Code, ItemId};
 use cybermesh_server::home::OPERATOR_KEY;
 use cybermesh_service::Failure;
 use cybermesh_service::time::{format_duration, now_ms};
@@ -22,8 +25,9 @@ use prost::Message as _;
 use super::nodes::NodeArgs;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
-use super::rows::{parameters, registered};
-use super::{outcome, proposals};
+use super::rows::{parameters, read, registered};
+use super::rule_rows::{HINT_TIMEOUT, about};
+use super::{outcome, pending};
 use crate::produce::{OPERATOR_STREAM, Producer};
 
 /// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one key
@@ -31,6 +35,8 @@ use crate::produce::{OPERATOR_STREAM, Producer};
 const ATTEMPTS_MAX: u32 = 8;
 /// A node gets 10 s to certify an outcome that another node has proven.
 const LAG_MS: u32 = 10_000;
+/// A bundle has 64 commands, which stay below its size limit.
+const BUNDLE_COMMANDS: usize = 64;
 
 #[derive(Args)]
 pub(super) struct Operator {
@@ -62,7 +68,8 @@ impl Operator {
         };
         let mut client = cluster.client().await?;
         let producer = registered(&mut client, keys, &file, OPERATOR_STREAM).await?;
-        Ok(OperatorSession { cluster, client, producer, within_s: self.within })
+        let chain_ms = parameters(&mut client, 0).await?.0.time_us.get() / 1000;
+        Ok(OperatorSession { cluster, client, producer, chain_ms, within_s: self.within })
     }
 }
 
@@ -72,21 +79,23 @@ pub(super) struct OperatorSession {
     pub(super) client: Client,
     pub(super) producer: Producer,
     within_s: u64,
+    /// The proven time of the chain. After clocks were set back, a command with this machine's time would have expired.
+    chain_ms: u64,
 }
 
 impl OperatorSession {
     /// Refuses a lifetime that the chain would refuse.
-    pub(super) async fn check_ttl(&mut self, ttl_ms: u64) -> Result<(), Failure> {
+    pub(super) async fn check_ttl(&mut self, option: &str, ttl_ms: u64) -> Result<(), Failure> {
         let ttl_max = parameters(&mut self.client, 0).await?.1.requested_ttl_max_ms;
         if ttl_ms > ttl_max {
             let what = format!("a rule on this chain can last at most {}", format_duration(ttl_max));
-            return Err(Failure::usage(what, "choose a shorter --ttl"));
+            return Err(Failure::usage(what, format!("choose a shorter {option}")));
         }
         Ok(())
     }
 
-    /// Returns the proposals for exactly this subject and scope.
-    pub(super) async fn proposals(
+    /// Returns the pending rules for exactly this subject and scope.
+    pub(super) async fn pending_rules(
         &mut self,
         subject: &Subject,
         scope: &str,
@@ -118,33 +127,32 @@ impl OperatorSession {
         }
         Ok(match self.proposed_by(&proven, subject, &payload.scope).await {
             Ok(None) => answer,
-            Ok(Some(proposal)) => answer
-                .with_headline(format!("only proposed, not in force: {}", proposals::effect(&proposal)))
-                .field("proposal", proposals::short_id(&proposal))
+            Ok(Some(pending)) => answer
+                .with_headline(format!("pending, not in force: {}", pending::effect(&pending)))
+                .field("pending rule", pending::short_id(&pending))
                 .field("needs", "the approval of another owner's key, within a day")
-                .field("next", proposals::approve_command(&proposal)),
+                .field("next", pending::approve_command(&pending)),
             Err(failure) => answer
-                .with_headline("warning: the request was applied, but may be only a proposal".into())
-                .field("because", format!("cannot read the proposals: {failure}")),
+                .with_headline("warning: the request was applied, but may be only a pending rule".into())
+                .field("because", format!("cannot read the pending rules: {failure}")),
         })
     }
 
-    /// Returns the proposal that an applied request has made, if any.
-    async fn proposed_by(
+    /// Returns the pending rule that an applied request has made, if any.
+    pub(super) async fn proposed_by(
         &mut self,
         request: &ProvenItem,
         subject: &Subject,
         scope: &str,
     ) -> Result<Option<pb::PendingRule>, Failure> {
-        let lags = || Failure::not_found("the node has not reached the request's height");
-        self.client.item(request.verified.item, LAG_MS).await?.ok_or_else(lags)?;
+        self.outcome_at_own_node(request.verified.item).await?;
         let kid = self.producer.keys.key_list().kid();
         let expires_ms = (request.verified.time_us.get() / 1000).saturating_add(DAY_MS);
         let is_own = |pending: &pb::PendingRule| {
-            proposals::rule(pending).by == Some(kid.to_string()) && ms(pending.expires_at) == expires_ms
+            pending::rule(pending).by == Some(kid.to_string()) && ms(pending.expires_at) == expires_ms
         };
-        let found = self.proposals(subject, scope).await?;
-        // An older state would hide the proposal.
+        let found = self.pending_rules(subject, scope).await?;
+        // An older state would hide the pending rule.
         if found.as_of.unwrap_or_default().height < request.verified.height.get() {
             return Err(lags());
         }
@@ -158,26 +166,106 @@ impl OperatorSession {
 
     /// Sends an event until it has an outcome.
     pub(super) async fn decide(&mut self, event: Event) -> Result<ProvenItem, Failure> {
-        let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms(), ..event };
+        let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms().max(self.chain_ms), ..event };
         let mut attempts = 1;
         loop {
+            let seq = self.producer.seq;
             let bytes = self.producer.sign(event.clone())?;
+            let ids = ids_of(&bytes)?;
             let sent = outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await;
-            let code = match &sent {
-                Ok(sent) => Some(sent.proven.verified.outcome),
-                Err(failure) => failure.refusal_code(),
-            };
-            match code {
-                // Another command took the number first, so this event had no effect.
-                Some(Code::EventSeqTaken | Code::EventSeqUsed) if attempts < ATTEMPTS_MAX => attempts += 1,
-                _ => return Ok(sent?.proven),
+            // A node that lied about the number would get a second signed command, which it could release later.
+            let is_taken =
+                match sent.as_ref().map(|sent| sent.proven.verified.outcome).map_err(Failure::refusal_code) {
+                    Ok(Code::EventSeqTaken) => true,
+                    Ok(Code::EventSeqUsed) | Err(Some(Code::EventSeqUsed)) => {
+                        self.is_taken(seq, ids[0]).await?
+                    }
+                    _ => false,
+                };
+            if !is_taken || attempts == ATTEMPTS_MAX {
+                return Ok(sent?.proven);
             }
+
+            attempts += 1;
             let producer =
                 ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.key_list().kid() };
             let next = next_seq(&mut self.client, producer, OPERATOR_STREAM).await?;
             self.producer.seq = self.producer.seq.max(next);
         }
     }
+
+    /// Returns whether proven rows show that another event has used this number.
+    async fn is_taken(&mut self, seq: u64, own: ItemId) -> Result<bool, Failure> {
+        let producer = ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.key_list().kid() };
+        let (group, offset) = Marks::place(seq);
+        let until = Instant::now() + Duration::from_millis(LAG_MS.into());
+        let mut backoff = Backoff::default();
+        while Instant::now() < until {
+            let stream = self.client.row(keys::stream(producer, OPERATOR_STREAM), 0).await?.proof.value;
+            let marks = match stream.map(|value| read::<Stream>(value.as_slice())).transpose()? {
+                Some(stream) if Marks::place(stream.top).0 == group => stream.newest,
+                _ => {
+                    let row = self.client.row(keys::marks(producer, OPERATOR_STREAM, group), 0).await?;
+                    row.proof.value.map_or(Ok(Marks::default()), |value| read(value.as_slice()))?
+                }
+            };
+            match marks.users.get(offset) {
+                None | Some(0) => backoff.wait().await,
+                Some(mark) => return Ok(*mark != Marks::of(own)),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Sends many commands in bundles, and returns their proven outcomes. The function signs no command twice.
+    pub(super) async fn decide_all(&mut self, events: &[Event]) -> Result<Vec<Code>, Failure> {
+        let mut outcomes = Vec::new();
+        for bundle in events.chunks(BUNDLE_COMMANDS) {
+            let created_at_ms = now_ms().max(self.chain_ms);
+            let dated =
+                bundle.iter().map(|event| Event { stream: OPERATOR_STREAM, created_at_ms, ..event.clone() });
+            let bytes = self.producer.sign_bundle(dated)?;
+            let ids = ids_of(&bytes)?;
+            outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await?;
+            for id in ids {
+                outcomes.push(self.outcome_at_own_node(id).await?);
+            }
+            if events.len() > BUNDLE_COMMANDS && std::io::stderr().is_terminal() {
+                eprintln!("{} of {} commands are decided", outcomes.len(), events.len());
+            }
+        }
+        Ok(outcomes)
+    }
+
+    async fn outcome_at_own_node(&mut self, id: ItemId) -> Result<Code, Failure> {
+        Ok(self.client.item(id, LAG_MS).await?.ok_or_else(lags)?.verified.outcome)
+    }
+
+    /// Says whether a subject is blocked after a command, and why. The text is only a hint.
+    pub(super) async fn summary_after(
+        &mut self,
+        command: &ProvenItem,
+        subject: &Subject,
+        scope: &str,
+    ) -> Option<String> {
+        self.outcome_at_own_node(command.verified.item).await.ok()?;
+        let asked = self.client.ask(about(subject, Some(scope)));
+        let answer = tokio::time::timeout(HINT_TIMEOUT, asked).await.ok()?.ok()?;
+        if answer.as_of.as_ref()?.height < command.verified.height.get() {
+            return None;
+        }
+        Some(if answer.blocked() { format!("{}: {}", answer.summary, answer.why) } else { answer.summary })
+    }
+}
+
+fn lags() -> Failure {
+    Failure::not_found("the node has not reached the request's height")
+}
+
+fn ids_of(bundle: &[u8]) -> Result<Vec<ItemId>, Failure> {
+    let bundle = Bundle::decode(bundle.to_vec())
+        .map_err(|refusal| Failure::refused("the command is invalid and was not sent", refusal))?;
+    Ok(bundle.events().iter().map(|event| event.id()).collect())
 }
 
 /// Builds the request for a rule with this action, or with `None` the request to lift or approve a rule.
@@ -191,7 +279,7 @@ pub(super) fn rule_event(
         Some(RuleAction::Allow) => "Rule.Allow.v1",
         Some(RuleAction::Quarantine) => "Rule.Quarantine.v1",
         Some(RuleAction::Suspend) => "Rule.Suspend.v1",
-        None if request.proposal.is_empty() => "Rule.Lift.v1",
+        None if request.pending.is_empty() => "Rule.Lift.v1",
         None => "Rule.Approve.v1",
     };
     let payload = request.encode_to_vec();
@@ -211,11 +299,11 @@ pub(super) fn rule_event(
 }
 
 pub(super) fn is_applied(proven: &ProvenItem) -> bool {
-    matches!(proven.verified.outcome, Code::EventApplied | Code::EventAppliedLate)
+    proven.verified.outcome.is_applied()
 }
 
 /// Describes an outcome, under the headline `done` if the event was applied.
-fn report(proven: &ProvenItem, done: String) -> Answer {
+pub(super) fn report(proven: &ProvenItem, done: String) -> Answer {
     let answer = outcome::describe(proven);
     if !is_applied(proven) {
         return answer;

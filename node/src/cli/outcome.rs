@@ -279,17 +279,13 @@ fn with_weight(answer: Answer, subject: &pb::Subject, id: &str) -> Answer {
     let answer = with_height(answer, subject.as_of.as_ref());
     let score = subject.scores.first().cloned().unwrap_or_default();
     let Some(found) = score.findings.iter().find(|finding| finding.event == id) else {
-        return answer.field("weighs", "nothing in its subject's score");
+        return answer.field(
+            "weighs",
+            "nothing in its subject's score, which has each producer's strongest unrefuted finding",
+        );
     };
-    let (left, verdict) = match found.verdict() {
-        pb::Verdict::Unspecified => (format_bp(found.current_bp), "no analyst has judged it"),
-        pb::Verdict::Confirmed => (format_bp(found.current_bp), "an analyst confirmed it"),
-        pb::Verdict::Refuted => ("nothing".into(), "an analyst refuted it"),
-        pb::Verdict::FalsePositive => ("nothing".into(), "an analyst called it a false positive"),
-    };
-    answer
-        .field("weighs", format!("{left} in its subject's score of {}", format_bp(score.score_bp)))
-        .field("verdict", verdict)
+    let left = format_bp(found.current_bp);
+    answer.field("weighs", format!("{left} in its subject's score of {}", format_bp(score.score_bp)))
 }
 
 /// Returns the item's event or, for a redrive, the redriven event.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use cybermesh_answers::json::names::ruleaction;
-use cybermesh_answers::{ms, pb, with_percent};
+use cybermesh_answers::{ms, pb};
 use cybermesh_client::Client;
 use cybermesh_model::rows::{RuleAction, RuleRow};
 use cybermesh_model::subject::Subject;
@@ -146,7 +146,7 @@ pub(super) fn line(rule: &pb::Rule) -> Vec<String> {
         rule.priority.to_string(),
         creator(rule),
         shown(rule.expires_at),
-        reason(rule),
+        rule.reason.clone(),
         rule.suspended_for.join(", "),
     ]
 }
@@ -166,19 +166,14 @@ pub(super) fn scope_label(scope: &str) -> String {
     }
 }
 
-/// Names the score, the policy or the operator behind a rule.
+/// Names the policy or the operator behind a rule.
 pub(super) fn creator(rule: &pb::Rule) -> String {
     match (rule.origin(), &rule.cause, &rule.by) {
-        (pb::RuleOrigin::Score, ..) => "the score of its subject".into(),
         (pb::RuleOrigin::Policy, Some(cause), _) => format!("policy {}", cause.policy),
         (pb::RuleOrigin::Policy, None, _) => "a policy".into(),
         (.., Some(kid)) => rule.by_name.clone().unwrap_or_else(|| format!("key {kid:.16}")),
         (.., None) => "an operator".into(),
     }
-}
-
-pub(super) fn reason(rule: &pb::Rule) -> String {
-    if rule.origin() == pb::RuleOrigin::Score { with_percent(&rule.reason) } else { rule.reason.clone() }
 }
 
 pub(super) fn until(rule: &pb::Rule, as_of: Option<&pb::AsOf>) -> String {

@@ -1,7 +1,6 @@
-//! `cybermesh rule`: lists the active and the proposed rules, and explains whether and why a subject is blocked.
+//! `cybermesh rule`: lists the active and the pending rules, and explains whether and why a subject is blocked.
 
 use clap::{Args, Subcommand};
-use cybermesh_answers::json::names::verdict;
 use cybermesh_answers::{format_bp, pb};
 use cybermesh_client::Client;
 use cybermesh_model::rows::RuleAction;
@@ -15,10 +14,10 @@ use super::agent_rows::{sensor, title};
 use super::nodes::{NodeArgs, with_proof};
 use super::output::{Answer, Format, plural, severity_name, shown};
 use super::rule_rows::{
-    COLUMNS, Target, about, creator, describe_switch, line, parse_scope, reason, scope_label, summary, until,
+    COLUMNS, Target, about, creator, describe_switch, line, parse_scope, scope_label, summary, until,
 };
 use super::search::history;
-use super::{coverage, operator, outcome, proposals};
+use super::{approve, coverage, lift, operator, outcome, pending};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -29,7 +28,7 @@ pub(super) enum Command {
     Explain(Explain),
     /// Tell a subject's story: who has made, renewed, approved and lifted its rules, when and why.
     ///
-    /// The list includes proposals, and the rules about prefixes that contain the subject. It is only the node's word,
+    /// The list includes pending rules, and the rules about prefixes that contain the subject. It is only the node's word,
     /// and reaches as far back as the node keeps events.
     History(history::History),
     /// Show which agents enforce the rule about a subject, and since when.
@@ -45,17 +44,17 @@ pub(super) enum Command {
     Allow(operator::Create),
     /// Put a subject in quarantine.
     Quarantine(operator::Create),
-    /// Turn a proposed rule into a real one, whose lifetime begins now.
+    /// Turn a pending rule into a real one, whose lifetime begins now.
     ///
-    /// An operator's proposal needs the key of another owner. `rule list --proposed` shows what is proposed, and why.
-    Approve(operator::Approve),
-    /// Remove a rule or a proposal, whether an operator, a policy or the score made it.
+    /// An operator's pending rule needs the key of another owner. `rule list --pending` shows what is pending, and why.
+    Approve(approve::Approve),
+    /// Remove a rule or a pending rule, whether an operator or a policy made it.
     ///
     /// After the lift of a deny or a quarantine for a whole tenant, earlier events no longer count against the subject.
-    Lift(operator::Lift),
+    Lift(lift::Lift),
     /// Set the kill switch: the agents of a scope ignore all automatic rules.
     ///
-    /// The rules of operators stay in force, and scores and policies go on making automatic rules. These rules apply
+    /// The rules of operators stay in force, and policies go on making automatic rules. These rules apply
     /// again when the switch ends. The switch never needs an approval.
     Suspend(operator::Suspend),
     /// Lift the kill switch of a scope.
@@ -68,9 +67,9 @@ pub(super) struct List {
     /// the command lists all rules that you may read.
     #[arg(long, alias = "tenant", value_parser = parse_scope)]
     scope: Option<String>,
-    /// List the proposed rules instead, which bind no agent until `rule approve`.
+    /// List the pending rules instead, which bind no agent until `rule approve`.
     #[arg(long)]
-    proposed: bool,
+    pending: bool,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -88,15 +87,15 @@ pub(super) struct Explain {
 
 pub(super) fn run(command: &Command, format: Format) -> Result<Answer, Failure> {
     match command {
-        Command::List(list) if list.proposed => list_proposals(list),
+        Command::List(list) if list.pending => list_pending_rules(list),
         Command::List(list) => list_rules(list),
         Command::Explain(explain) => explain_subject(explain, format),
         Command::History(arguments) => history::run(arguments, format),
         Command::Deny(create) => operator::create(create, RuleAction::Deny),
         Command::Allow(create) => operator::create(create, RuleAction::Allow),
         Command::Quarantine(create) => operator::create(create, RuleAction::Quarantine),
-        Command::Approve(approve) => operator::approve(approve),
-        Command::Lift(lift) => operator::lift(lift),
+        Command::Approve(arguments) => approve::run(arguments),
+        Command::Lift(arguments) => lift::run(arguments),
         Command::Suspend(suspend) => operator::suspend(suspend),
         Command::Resume(switch) => operator::resume(switch),
         Command::Coverage(arguments) => coverage::run(arguments),
@@ -114,12 +113,12 @@ fn list_rules(List { scope, nodes, .. }: &List) -> Result<Answer, Failure> {
     Ok(answer.entries("rules", &COLUMNS, &list.rules, line).of(&list))
 }
 
-fn list_proposals(List { scope, nodes, .. }: &List) -> Result<Answer, Failure> {
+fn list_pending_rules(List { scope, nodes, .. }: &List) -> Result<Answer, Failure> {
     let tenant = scope.clone().unwrap_or_default();
     let list = block_on(nodes.find()?.ask(pb::ListPendingRulesRequest { tenant, ..Default::default() }))?;
-    let answer = Answer::new(plural(list.pending_rules.len(), "proposed rule"));
+    let answer = Answer::new(plural(list.pending_rules.len(), "pending rule"));
     let answer = with_proof(answer, list.as_of.as_ref(), scope.as_deref());
-    Ok(proposals::with_table(answer, &list.pending_rules).of(&list))
+    Ok(pending::with_table(answer, &list.pending_rules).of(&list))
 }
 
 fn explain_subject(Explain { target, scope, nodes }: &Explain, format: Format) -> Result<Answer, Failure> {
@@ -134,9 +133,9 @@ fn explain_subject(Explain { target, scope, nodes }: &Explain, format: Format) -
             Some(rule) => {
                 let mut lines = Vec::new();
                 for id in &rule.rests_on {
-                    lines.push(event(&mut client, id, &subject.scores).await?);
+                    lines.push(event(&mut client, id).await?);
                 }
-                let columns = ["event", "title", "sensor", "severity", "decided at", "verdict"];
+                let columns = ["event", "title", "sensor", "severity", "decided at"];
                 answer
                     .field("agents", coverage::summary(&mut client, &question).await?)
                     .table("rests on", &columns, lines)
@@ -157,34 +156,35 @@ fn describe(subject: &pb::Subject) -> Answer {
             .map(|time| format!("{time}; a lift has made earlier events void"));
         let counts = subject.scores.iter().flat_map(|score| &score.counts).map(|count| {
             let counted = format!("{} of {}", count.counted, count.needed);
-            let within = cybermesh_policy::duration(count.within_ms);
+            let within =
+                if count.needed > 1 { cybermesh_policy::duration(count.within_ms) } else { String::new() };
             vec![count.policy.clone(), count.clause.clone(), counted, within, shown(count.last_rule_ended_at)]
         });
         let answer = with_score(answer.field("because", &subject.why), score).optional("counts from", lifted);
         return answer.table(
             "counters",
-            &["policy", "policy rule", "counted", "within", "last rule ended"],
+            &["policy", "clause", "counted", "within", "last rule ended"],
             counts.collect(),
         );
     };
 
     let score =
         subject.scores.iter().find(|score| rule.scope == ALL_TENANTS || binds(&score.tenant, &rule.scope));
-    // The reason dates from when the rule was made; verdicts may have come since.
-    let support =
-        score.filter(|_| rule.origin() == pb::RuleOrigin::Score).and_then(|score| score.corroboration);
     let answer = answer
         .field("rule", summary(rule))
         .field("made by", creator(rule))
         .field("reason", &subject.why)
         .optional("since", rule.made_at)
         .field("until", until(rule, subject.as_of.as_ref()));
-    with_score(answer, score).optional("support now", support)
+    with_score(answer, score)
 }
 
 fn with_score(answer: Answer, score: Option<&pb::Score>) -> Answer {
     let Some(score) = score else { return answer };
-    answer.field("score", format_bp(score.score_bp)).field("score of", scope_label(&score.tenant))
+    answer
+        .field("score", format_bp(score.score_bp))
+        .field("producers", score.producers.to_string())
+        .field("score of", scope_label(&score.tenant))
 }
 
 fn with_other_rules(answer: Answer, subject: &pb::Subject) -> Answer {
@@ -192,16 +192,16 @@ fn with_other_rules(answer: Answer, subject: &pb::Subject) -> Answer {
     columns[0] = "other rule";
     let switches = subject.kill_switches.iter().filter(|switch| switch.suspends > 0);
     let switches =
-        switches.map(|switch| vec![describe_switch(switch, subject.as_of.as_ref()), reason(switch)]);
+        switches.map(|switch| vec![describe_switch(switch, subject.as_of.as_ref()), switch.reason.clone()]);
     let answer = answer.table("other rules", &columns, subject.other_rules.iter().map(line).collect());
-    proposals::with_table(
+    pending::with_table(
         answer.table("switches", &["suspended by", "reason"], switches.collect()),
         &subject.pending_rules,
     )
 }
 
 /// Returns the line of an event on which a rule rests, after verifying its receipt.
-async fn event(client: &mut Client, id: &str, scores: &[pb::Score]) -> Result<Vec<String>, Failure> {
+async fn event(client: &mut Client, id: &str) -> Result<Vec<String>, Failure> {
     let item = match client.event(outcome::identity(id)?).await {
         // A client may read rules without the right to read events.
         Err(failure) if failure.exit == Exit::Access => return Ok(vec![id.into(), "not visible".into()]),
@@ -211,15 +211,6 @@ async fn event(client: &mut Client, id: &str, scores: &[pb::Score]) -> Result<Ve
         found => found?.0,
     };
     let Some(event) = &item.event else { return Ok(vec![id.into(), "not an event".into()]) };
-    let finding = scores.iter().flat_map(|score| &score.findings).find(|finding| finding.event == id);
-    let verdict = finding.map_or("", |finding| verdict::of(finding.verdict)).replace('_', " ");
     let severity = severity_name(event.severity_id).into();
-    Ok(vec![
-        id.into(),
-        title(event).into(),
-        sensor(event, item.producer_name()),
-        severity,
-        shown(item.time),
-        verdict,
-    ])
+    Ok(vec![id.into(), title(event).into(), sensor(event, item.producer_name()), severity, shown(item.time)])
 }

@@ -13,7 +13,7 @@ use cybermesh_service::process::{runtime, shutdown_signal};
 use cybermesh_service::{Failure, SetupError};
 use tokio::time::interval;
 
-use super::first_changes::{TRIAL_POLICIES, named_policies};
+use super::first_changes::{ALL_PRESETS, named_policies};
 use super::init::BusArg;
 use super::node_home::NodeHome;
 use super::output::Answer;
@@ -200,7 +200,7 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure
         "  agent    {} is enrolled; further agents join with {AGENT_TICKET}",
         cluster.folder.join(AGENT_HOME).display()
     );
-    let policies = named_policies(&TRIAL_POLICIES.map(String::from))?;
+    let policies = named_policies(&[ALL_PRESETS.into()])?;
     println!(
         "  policies {}",
         Vec::from_iter(policies.iter().map(|policy| policy.id.name.as_str())).join(", ")

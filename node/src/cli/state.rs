@@ -1,7 +1,6 @@
 //! `cybermesh state show`: verifies and prints one row of the state.
 
 use clap::{Args, Subcommand};
-use cybermesh_answers::json::names::verdict;
 use cybermesh_answers::{format_bp, pb};
 use cybermesh_model::rows::RowName;
 use cybermesh_service::process::block_on;
@@ -27,7 +26,7 @@ pub(super) struct Show {
     /// Value that identifies the row, such as an address or a KID.
     #[arg(default_value = "")]
     value: String,
-    /// Show this tenant's score of a subject, or the joint score for `*`. By default, the command shows the highest
+    /// Show this tenant's score of a subject. By default, the command shows the highest
     /// score that you may read.
     #[arg(long, value_parser = super::access::parse_tenant)]
     tenant: Option<String>,
@@ -72,19 +71,17 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 fn describe(answer: Answer, row: &pb::Row) -> Answer {
     if let Some(score) = &row.score {
         let findings = score.findings.iter().map(|finding| {
-            let verdict = verdict::of(finding.verdict).replace('_', " ");
             vec![
                 finding.event.clone(),
                 format_bp(finding.weight_bp),
                 shown(finding.at),
                 finding.producer_name().into(),
-                verdict,
             ]
         });
         let answer = answer.field("tenant", &score.tenant).field("score", format_bp(score.score_bp));
         return answer.table(
             "findings",
-            &["event", "initial weight", "time", "producer", "verdict"],
+            &["event", "initial weight", "time", "producer"],
             findings.collect(),
         );
     }
@@ -96,16 +93,18 @@ fn describe(answer: Answer, row: &pb::Row) -> Answer {
                 terms.types.join(", "),
                 format_bp(terms.standing_bp),
                 if terms.ed25519_only { "Ed25519" } else { "all keys" }.into(),
-                terms.denies_alone.to_string(),
                 terms.all_tenants.to_string(),
                 terms.groups.join(", "),
             ]
         });
-        let columns =
-            ["from height", "may sign", "standing", "signatures", "denies alone", "all tenants", "groups"];
+        let columns = ["from height", "may sign", "standing", "signatures", "all tenants", "groups"];
         let ended = key.ended_at_height.map_or("no".into(), |end| format!("at height {end}"));
         let answer = answer.field("role", &key.role).field("tenant", &key.tenant).field("owner", &key.owner);
-        return answer.field("ended", ended).table("terms", &columns, terms.collect());
+        return answer.field("ended", ended).optional("stolen", key.stolen.then_some("yes")).table(
+            "terms",
+            &columns,
+            terms.collect(),
+        );
     }
 
     let numbers = row.numbers.iter().map(|(name, number)| vec![name.clone(), number.to_string()]);

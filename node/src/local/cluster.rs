@@ -12,7 +12,7 @@ use cybermesh_client::{Channels, Client, Endpoint, Endpoints, OwnProducer};
 use cybermesh_ingest::bridge::{inbound_topics, outbound_topics};
 use cybermesh_ingest::kafka::{Connection, EmbeddedBroker};
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::genesis::{Reach, TrustedGenesis};
+use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{ChainId, Code};
 use cybermesh_server::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
 use cybermesh_service::SetupError;
@@ -308,20 +308,16 @@ pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
     })
 }
 
-/// Adds an operator, a sensor and four detectors of two tenants to `plan`. No key's score blocks a subject alone.
+/// Adds an operator, a sensor and four detectors of two tenants to `plan`.
 /// `demand` sets the required signatures.
 fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
-    let detector = |name: &str, tenant: &str| ProducerPlan {
-        demand,
-        reach: Reach::default(),
-        ..ProducerPlan::detector(name, tenant)
-    };
+    let detector = |name: &str, tenant: &str| ProducerPlan { demand, ..ProducerPlan::detector(name, tenant) };
     let producers = vec![
-        detector(DETECTOR, "acme"),
-        detector("edge-1", "acme"),
-        detector("edge-2", "acme"),
+        detector(DETECTOR, "acme").in_groups(&["anomalies"]),
+        detector("edge-1", "acme").in_groups(&["sshd"]),
+        detector("edge-2", "acme").in_groups(&["zeek"]),
         detector("mail-1", "globex"),
-        detector(SENSOR, "acme"),
+        detector(SENSOR, "acme").in_groups(&crate::presets::SENSOR_GROUPS),
     ];
     ClusterPlan { producers, operator_tenant: Some("acme".to_owned()), ..plan }
 }

@@ -15,7 +15,7 @@ use prost::Message as _;
 
 use crate::access::client::{BAD_TOKEN, Client, NO_PERMISSION, OK, OUTSIDE_LIMITS, UNKNOWN_AGENT, answer};
 use crate::access::haul::{Haul, contains};
-use crate::access::lists::rule;
+use crate::access::model::rule;
 use crate::access::rounds::{Mirror, route};
 use crate::access::server::{frozen, serve, settings};
 use crate::test_node::Node;

@@ -43,8 +43,8 @@ pub async fn start() -> (Node, Client, Client) {
     let events = events.chain((1..=2).map(|seq| (&globex, finding(&globex, seq, "203.0.113.2"))));
     let verdicts = [
         verdict(1, "Verdict.Confirm.v1", 1),
-        verdict(2, "Verdict.Confirm.v1", 2),
-        verdict(3, "Verdict.FalsePositive.v1", 2),
+        verdict(2, "Verdict.Confirm.v1", 3),
+        verdict(3, "Verdict.FalsePositive.v1", 3),
     ];
     for (signer, event) in events.chain(verdicts) {
         node.decide(vec![items::signed_with(signer, &event, &[Algorithm::Ed25519])]);
@@ -73,7 +73,7 @@ async fn producer_has_the_newest_verdict_of_each_finding_and_only_its_tenant_see
         [1, 0, 1],
         "{all}"
     );
-    assert!(acme["conduct_bp"].as_u64().unwrap() < 10_000, "{acme}");
+    assert_eq!(acme["conduct_bp"], 10_000, "no rule cites the refuted finding");
     assert_eq!(acme["quota"], json!({"percent": 30, "limit": 10, "unit": "events", "period_ms": 86_400_000}));
 
     let end = local.get(&format!("/v1/detectors?page_token=042a00{}", "f".repeat(64))).await.json().await;
@@ -86,7 +86,7 @@ async fn producer_has_the_newest_verdict_of_each_finding_and_only_its_tenant_see
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shadow_of_all_tenants_shows_each_tenant_its_own_matches_and_proposals() {
+async fn shadow_of_all_tenants_shows_each_tenant_its_own_matches_and_pending_rules() {
     let (_node, local, reader) = start().await;
     let all = local.get("/v1/policies").await.json().await;
     assert_eq!(named(&all["policies"], "policy", "*/trial")["clauses"][0]["matches"], 5, "{all}");

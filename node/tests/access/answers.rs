@@ -7,7 +7,7 @@ use tonic::{Code, Request};
 
 use super::analysis::start;
 use super::client::{Client, OUTSIDE_LIMITS, answer};
-use super::lists::rule;
+use super::model::rule;
 use super::server::{frozen, serve, settings};
 use crate::test_node::Node;
 
@@ -80,7 +80,7 @@ async fn each_answer_is_equal_in_all_four_forms() {
     compare!(get_subject, { "subject": ADDRESS }, "/scores/0/findings/0/producer_name", forms);
     let forms = ["ListRules", "/v1/rules?", "rule list"];
     compare!(list_rules, {}, "/rules/0/by_name", forms);
-    let forms = ["ListPendingRules", "/v1/rules/pending?", "rule list --proposed"];
+    let forms = ["ListPendingRules", "/v1/rules/pending?", "rule list --pending"];
     compare!(list_pending_rules, {}, "/pending_rules/1", forms);
     let forms = ["ListRuleChanges", "/v1/rules/history?", "rule history"];
     compare!(list_rule_changes, {}, "/changes/0", forms);
@@ -103,7 +103,7 @@ async fn each_answer_is_equal_in_all_four_forms() {
     let forms = ["GetHeight", "/v1/blocks/newest?", "block show"];
     compare!(get_height, {}, "/items/0/event", forms);
     let forms = ["GetRow", "/v1/state/parameters?", "state show parameters"];
-    compare!(get_row, { "kind": "parameters" }, "/numbers/deny_score", forms);
+    compare!(get_row, { "kind": "parameters" }, "/numbers/weight_floor", forms);
     let forms = ["GetStatus", "/v1/status?", "status"];
     compare!(get_status, {}, "/state", forms);
 }

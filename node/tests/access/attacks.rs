@@ -33,7 +33,7 @@ use prost::Message as _;
 
 use crate::access::client::Client;
 use crate::access::haul::{Haul, contains};
-use crate::access::model::{TENANTS, account};
+use crate::access::model::{TENANTS, account, automatic_rule};
 use crate::access::server::{frozen, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::{key_principal, unlimited};
@@ -45,6 +45,8 @@ const CANDIDATES: [u8; 3] = [76, TRUE_HOST, 78];
 /// The nonces of the victims repeat this byte. The attacker's own nonces, and its guesses, repeat zero.
 const TRUE_NONCE: u8 = 0xa7;
 const VICTIMS: [&str; 2] = ["acme", "initech"];
+/// The spaces whose rows can depend on a victim's address.
+const SPACES: [Space; 5] = [Space::Subjects, Space::Rules, Space::Streams, Space::Markers, Space::Budgets];
 
 /// A chain of the three tenants.
 struct World {
@@ -118,7 +120,7 @@ fn blocks(host: u8, nonce: u8) -> Vec<Vec<Item>> {
         let address =
             if is_victim { format!("{NETWORK}{subnet}.{host}") } else { format!("203.0.113.{seq}") };
         let finding = items::event(&account, 0, seq, GENESIS_TIME_US / 1000, "ip", &address);
-        let finding = Event { network: "vectors".into(), severity_id: 6, ..finding };
+        let finding = Event { network: "vectors".into(), severity_id: 6, title: address, ..finding };
         let event = match seq {
             2 => items::with_rule_request(finding, "Rule.Deny.v1", &request),
             3 => Event { r#type: "Rule.Deny.v1".into(), ..finding },
@@ -159,8 +161,7 @@ fn audit_leaves(world: &World, twin: &World) -> Guesses {
 /// Guesses the entries of the subtrees that depend on a victim's address, and climbs to the state root. The row of a
 /// stream has the beginnings of its events' ids.
 fn subtrees(world: &World, twin: &World) -> Guesses {
-    let spaces = [Space::Subjects, Space::Rules, Space::Streams];
-    let ids = VICTIMS.into_iter().flat_map(|victim| spaces.map(|space| keys::subtree(space, victim)));
+    let ids = VICTIMS.into_iter().flat_map(|victim| SPACES.map(|space| keys::subtree(space, victim)));
     let mut guesses = Vec::new();
     for id in ids.chain([keys::single(Space::Due)]) {
         for height in world.heights() {
@@ -235,8 +236,8 @@ async fn hashes_of_the_audit_log_confirm_no_foreign_rule() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hashes_of_the_state_confirm_no_foreign_subtree() {
-    // The kinds are three subtrees of each victim, and the queue of expiries.
-    expect_hidden(subtrees, 7).await;
+    // The kinds are five subtrees of each victim, and the queue of expiries.
+    expect_hidden(subtrees, 11).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -254,7 +255,7 @@ fn addresses_of_neighbours(haul: &Haul) -> BTreeSet<String> {
         let subject = Subject::parse("ip", &address).unwrap();
         for victim in VICTIMS {
             let requested = keys::requested_rule(&subject, victim, RuleAction::Deny.into());
-            for key in [keys::score(victim, &subject), keys::automatic_rule(&subject, victim), requested] {
+            for key in [keys::score(victim, &subject), automatic_rule(&subject, victim), requested] {
                 addresses.insert(key_hash(&key), address.clone());
             }
         }
@@ -275,12 +276,14 @@ fn unsalted(world: &World) -> Vec<Digest> {
     let mut hashes: Vec<_> = events.map(|item| item.identity().unwrap().0).collect();
     for height in world.heights() {
         let state = world.node.engine.state.at(height).unwrap();
-        let own = [Space::Subjects, Space::Rules, Space::Streams].map(|space| keys::subtree(space, "acme"));
+        let own = SPACES.map(|space| keys::subtree(space, "acme"));
         for id in own.into_iter().chain([Space::Due, Space::Secret].map(keys::single)) {
             hashes.extend(state.tree().entry(&id).into_iter().flat_map(|entry| [entry.root, entry.salt]));
             for (key, value) in state.rows_from(&id, Digest::ZERO).unwrap().map(Result::unwrap) {
                 let leaf = StateLeaf::of(&key, &value);
-                hashes.extend([leaf.value, leaf.hash()]);
+                // The attacker's own markers and budgets have the same values, under other keys.
+                let is_common = matches!(Space::of(&id), Some(Space::Markers | Space::Budgets));
+                hashes.extend([if is_common { key_hash(&key) } else { leaf.value }, leaf.hash()]);
                 // The value of the secret ends with its hash.
                 hashes.extend(
                     value.last_chunk().filter(|_| id[0] == Space::Secret as u8).copied().map(Digest::new),

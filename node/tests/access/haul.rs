@@ -16,7 +16,7 @@ use serde_json::Value;
 use tonic::{Response, Status};
 
 use crate::access::client::Client;
-use crate::access::model::SCOPES;
+use crate::access::model::{SCOPES, automatic_rule};
 
 /// The client asks for 48 absent keys at each height. Their paths end at most leaves of a small tree.
 const ABSENT_KEYS: u8 = 48;
@@ -48,7 +48,7 @@ impl Haul {
             let subject = Subject::parse("ip", &format!("192.0.2.{number}")).unwrap();
             let scope = SCOPES[usize::from(number) % SCOPES.len()];
             let unregistered = keys::by_kid(Space::Keys, &Kid(sha256(&[&[number]])));
-            for key in [unregistered, keys::score(scope, &subject), keys::automatic_rule(&subject, scope)] {
+            for key in [unregistered, keys::score(scope, &subject), automatic_rule(&subject, scope)] {
                 self.add(grpc.row(pb::RowRequest { key, height: 0 }).await);
             }
         }
@@ -70,6 +70,7 @@ impl Haul {
         ask!(get_height, "page_size": 100, "proof": true);
         for tenant in SCOPES.into_iter().chain([""]) {
             ask!(list_rules, "tenant": tenant, "proof": true);
+            ask!(list_rules, "tenant": tenant, "newest": true);
             ask!(list_pending_rules, "tenant": tenant, "proof": true);
             ask!(list_rule_changes, "tenant": tenant);
             ask!(list_policies, "tenant": tenant, "proof": true);

@@ -11,14 +11,15 @@ use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Trace};
+use cybermesh_proto::message::pb::control::v1::Grant;
+use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_state::fixtures::corrupt_from;
 use cybermesh_verify::SubtreeList;
 use serde_json::Value;
 
 use crate::access::client::{Client, OK, OUTSIDE_LIMITS, answer};
-use crate::access::model::{TENANTS, account};
+use crate::access::model::{TENANTS, account, rule};
 use crate::access::server::{serve, settings};
 use crate::test_node::Node;
 use crate::test_node::rights::grant;
@@ -46,21 +47,6 @@ fn finding(account: &Account, seq: u64, address: &str) -> Item {
         ..items::event(account, 0, seq, GENESIS_TIME_US / 1000, "ip", address)
     };
     items::signed_with(account, &event, &[Algorithm::Ed25519])
-}
-
-/// Returns a request of the node's own producer, which may bind every scope.
-pub fn rule(node: &Node, seq: u64, action: &str, scope: &str, value: &str) -> Item {
-    let request = RuleRequest {
-        scope: scope.into(),
-        ttl_ms: 3_600_000,
-        reason: "a test".into(),
-        ..RuleRequest::default()
-    };
-    node.event_with(seq, |event| {
-        *event = items::with_rule_request(event.clone(), &format!("Rule.{action}.v1"), &request);
-        event.entity_kind = if value.contains('/') { "cidr" } else { "ip" }.into();
-        event.entity_value = value.into();
-    })
 }
 
 pub fn bytes(text: &Value) -> Vec<u8> {
@@ -232,4 +218,32 @@ async fn search_of_all_tenants_returns_their_events_in_the_order_of_the_chain() 
     let found: Vec<_> = found.iter().map(|event| event["id"].as_str().unwrap()).collect();
     let decided: Vec<_> = events.iter().map(|event| event.identity().unwrap().to_string()).collect();
     assert!(found == decided && count == 3, "{} events in {count} pages", found.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_has_the_title_of_its_event_only_for_the_readers_of_that_event() {
+    const TITLE: &str = "A secret signature";
+    let mut node = Node::new();
+    node.decide(vec![node.event_with(1, |event| (event.title, event.clearance) = (TITLE.into(), 2))]);
+    let readers = [("viewer", 2, true), ("viewer", 1, false), ("agent", 2, false)].map(
+        |(role, clearance, may_read)| {
+            let grants = vec![Grant { clearance, ..grant(role, "acme") }];
+            (node.register_key(&format!("{role}-{clearance}"), grants), may_read)
+        },
+    );
+    let local = serve(node.engine.clone(), settings()).await;
+
+    let subject = format!("/v1/subjects/{ADDRESS}");
+    for (key, may_read) in readers {
+        for (path, pointer) in [(subject.as_str(), "/rule"), ("/v1/rules?newest=true", "/rules/0")] {
+            let answer = local.with_token(&key).get(path).await.json().await;
+            let rule = answer.pointer(pointer).unwrap_or_else(|| panic!("{answer}"));
+            assert_eq!(rule["cause"]["policy"], "*/trusted", "{answer}");
+            assert_eq!(
+                [rule["title"] == TITLE, answer.to_string().contains(TITLE)],
+                [may_read; 2],
+                "{answer}"
+            );
+        }
+    }
 }

@@ -12,7 +12,8 @@ use cybermesh_fixtures::events::signed_redrive;
 use cybermesh_fixtures::readers::{periods, set_reader};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_keys::Signer as _;
-use cybermesh_model::rows::Space;
+use cybermesh_model::rows::{Origin, RuleAction, Space, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteStatement};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::{Algorithm, ValidatorSignature};
@@ -123,8 +124,8 @@ impl Member {
             Space::Subjects | Space::Scopes | Space::Tickets | Space::Agents | Space::Peers => {
                 self.has_for("rules", scope)
             }
-            Space::Activity => self.has_for("rules", scope),
-            Space::Proposals => self.has_for("rules", scope) && self.has_for("events", scope),
+            Space::Activity | Space::Budgets => self.has_for("rules", scope),
+            Space::Pending | Space::Markers => self.has_for("rules", scope) && self.has_for("events", scope),
             Space::Rules | Space::RuleCounts | Space::Revisions => self.sees_rule(scope),
             Space::Policies | Space::Usage if scope == "*" => self.has("rules") || self.has("submit"),
             Space::Policies | Space::Usage => self.has_for("rules", scope) || self.has_for("submit", scope),
@@ -156,12 +157,17 @@ pub struct Producers {
     seq: u64,
 }
 
-/// Returns the producer of a tenant, whose findings make rules without corroboration.
+/// Returns the producer of a tenant, each of whose strong findings makes a rule.
 pub fn account(tenant: &str) -> Account {
     let role = cybermesh_proto::genesis::Role::Producer;
-    let mut account = Account::new(tenant, tenant, role, &["*", "Rule.*"]).denies_alone().ed25519_only();
+    let mut account = Account::new(tenant, tenant, role, &["*", "Rule.*"]).in_group("trusted").ed25519_only();
     account.key.key_list = producer(tenant, Algorithm::MlDsa44).key_list().clone();
     account
+}
+
+/// Returns the key of the deny that a policy makes.
+pub fn automatic_rule(subject: &Subject, scope: &str) -> Vec<u8> {
+    keys::rule(subject, scope, Origin::Policy, RuleAction::Deny.into())
 }
 
 impl Producers {
@@ -239,7 +245,7 @@ fn all_grants(rng: &mut Rng) -> Vec<Vec<Grant>> {
     all
 }
 
-/// Returns the action that gives a tenant denied events, proposals and the usage of a quota.
+/// Returns the action that gives a tenant denied events, pending rules and the usage of a quota.
 fn set_policy(tenant: &str) -> Action {
     let file = format!(
         r#"policy:
@@ -310,9 +316,9 @@ impl Model {
         actions.extend(TENANTS.map(set_policy));
         actions.extend(TENANTS.map(|tenant| set_reader(tenant, "soc", 0, periods(0, 1))));
         let rights: Vec<_> = actions.into_iter().map(|action| node.governance_item(action)).collect();
-        // The last block has joint scores, whose rules bind one tenant or all.
-        let sharing = vec![node.governance_item(system_items::parameters(&[("shared_findings", 1)]))];
-        let mut blocks = vec![rights, producers.block(), producers.block(), sharing, producers.block()];
+        // Only the node's own producer may bind all tenants. The tests use its lower numbers.
+        let for_all = vec![rule(&node, 100, "Deny", "*", ADDRESSES[0])];
+        let mut blocks = vec![rights, producers.block(), producers.block(), for_all, producers.block()];
         let others = [redrive(&node, &blocks[1][0]), offense(&node)];
         blocks[4].extend(others);
         for tenant in TENANTS {
@@ -353,4 +359,19 @@ impl Model {
         rows.sort();
         rows
     }
+}
+
+/// Returns a request of the node's own producer, which may bind every scope.
+pub fn rule(node: &Node, seq: u64, action: &str, scope: &str, value: &str) -> Item {
+    let request = RuleRequest {
+        scope: scope.into(),
+        ttl_ms: 3_600_000,
+        reason: "a test".into(),
+        ..RuleRequest::default()
+    };
+    node.event_with(seq, |event| {
+        *event = items::with_rule_request(event.clone(), &format!("Rule.{action}.v1"), &request);
+        event.entity_kind = if value.contains('/') { "cidr" } else { "ip" }.into();
+        event.entity_value = value.into();
+    })
 }

@@ -26,7 +26,9 @@ use serde_json::Value;
 use tonic::Status;
 
 use crate::access::client::{Client, Grpc, NO_PERMISSION, OK, OUTSIDE_LIMITS, StreamMessage, answer};
-use crate::access::model::{ADDRESSES, CASES, Member, Model, PREFIX, SCOPES, TENANTS, redrive};
+use crate::access::model::{
+    ADDRESSES, CASES, Member, Model, PREFIX, SCOPES, TENANTS, automatic_rule, redrive,
+};
 use crate::access::server::{serve, settings};
 use crate::test_node::rights::grant;
 
@@ -153,8 +155,9 @@ async fn rows_are_listed_and_given_only_if_visible() {
     let spaces: BTreeSet<_> = rows.iter().map(|(key, _)| key[0]).collect();
     let common =
         [Space::Subjects, Space::Rules, Space::Due, Space::Streams, Space::Offenses, Space::Principals];
-    let of_policies = [Space::Policies, Space::Revisions, Space::Activity, Space::Usage, Space::Proposals];
-    for space in common.into_iter().chain(of_policies).chain([Space::Readers]) {
+    let of_policies = [Space::Policies, Space::Revisions, Space::Activity, Space::Usage, Space::Pending];
+    for space in common.into_iter().chain(of_policies).chain([Space::Readers, Space::Markers, Space::Budgets])
+    {
         assert!(spaces.contains(&(space as u8)), "the chain has no row of {space:?}");
     }
     for member in model.serve().await.1 {
@@ -218,7 +221,7 @@ async fn named_scores_and_streams_need_a_grant_for_their_tenant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusal_does_not_tell_whether_shared_findings_made_a_rule_for_another_tenant() {
+async fn refusal_does_not_tell_whether_a_finding_made_a_rule_for_another_tenant() {
     let (mut model, found, unknown) = (Model::new(10), "198.51.100.1", "198.51.100.2");
     let acme = &model.producers.accounts[0];
     let finding = items::event(acme, 1, 1, GENESIS_TIME_US / 1000, "ip", found);
@@ -229,7 +232,7 @@ async fn refusal_does_not_tell_whether_shared_findings_made_a_rule_for_another_t
     let (mut all, mut globex) = (local.grpc().await, local.with_token(&key).grpc().await);
     let mut refusals = Vec::new();
     for (address, scope) in [(found, Some("acme")), (unknown, None)] {
-        let key = keys::automatic_rule(&Subject::parse("ip", address).unwrap(), "acme");
+        let key = automatic_rule(&Subject::parse("ip", address).unwrap(), "acme");
         let request = pb::RowRequest { key: key.clone(), height: 0 };
         let proof = all.row(request.clone()).await.unwrap().into_inner().proof;
         let value = decode_canonical::<StateProof>(&proof).unwrap().value;
@@ -238,7 +241,7 @@ async fn refusal_does_not_tell_whether_shared_findings_made_a_rule_for_another_t
         let refused = globex.row(request).await;
         assert_eq!(answer(&refused), OUTSIDE_LIMITS, "{address}");
         refusals.push(refused.unwrap_err().message().to_owned());
-        let key = keys::automatic_rule(&Subject::parse("ip", address).unwrap(), "*");
+        let key = automatic_rule(&Subject::parse("ip", address).unwrap(), "*");
         let proof = globex.row(pb::RowRequest { key, height: 0 }).await.unwrap().into_inner().proof;
         assert_eq!(decode_canonical::<StateProof>(&proof).unwrap().value, None);
     }
@@ -320,7 +323,7 @@ fn is_record_visible(model: &Model, member: &Member, topic: Topic, message: &Str
         Topic::Events => sees(&control::EventRecord::decode(value).unwrap().event_id),
         Topic::Dlq => sees(&control::DeadLetter::decode(value).unwrap().event_id),
         Topic::Evidence => sees(&control::EvidenceRecord::decode(value).unwrap().item_id),
-        Topic::Policy => member.sees_rule(&control::PolicyRule::decode(value).unwrap().scope),
+        Topic::Policy => member.sees_rule(&control::RuleRecord::decode(value).unwrap().scope),
         Topic::Reputation => member.has_for("rules", &control::Reputation::decode(value).unwrap().scope),
         Topic::Agents => {
             member.has_for("rules", tenant_of(&control::AgentRecord::decode(value).unwrap().agent))

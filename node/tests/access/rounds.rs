@@ -27,8 +27,8 @@ use tonic::{Status, Streaming};
 
 use crate::access::client::{Client, Reply, TIMEOUT, answer};
 use crate::access::connections::{expect_metric, node_with_readers};
-use crate::access::lists::{bytes, rule};
-use crate::access::model::account;
+use crate::access::lists::bytes;
+use crate::access::model::{account, rule};
 use crate::access::server::{frozen, serve, serve_with, settings};
 use crate::test_node::Node;
 
@@ -164,7 +164,7 @@ async fn rows_of_records(client: &Client) -> Rows {
             let record = control::ControlRecord::decode(bytes(&message.data["record"]).as_slice()).unwrap();
             let value = record.leaf.unwrap().value;
             let (key, value) = if topic == "policy" {
-                control::PolicyRule::decode(value.as_slice())
+                control::RuleRecord::decode(value.as_slice())
                     .map(|rule| (rule.row_key, rule.row_value))
                     .unwrap()
             } else {

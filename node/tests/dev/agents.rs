@@ -49,8 +49,13 @@ impl Dev {
     }
 }
 
-fn column<'a>(answer: &'a Value, table: &str, name: &str) -> Vec<&'a str> {
-    answer[table].as_array().unwrap().iter().map(|row| row[name].as_str().unwrap()).collect()
+pub(super) fn column<'a>(answer: &'a Value, table: &str, name: &str) -> Vec<&'a str> {
+    answer[table]
+        .as_array()
+        .unwrap_or_else(|| panic!("{answer}"))
+        .iter()
+        .map(|row| row[name].as_str().unwrap())
+        .collect()
 }
 
 #[test]

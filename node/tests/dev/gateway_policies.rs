@@ -24,7 +24,7 @@ const POLICY: &str = r#"policy:
 const MAPPING: &str = "begin = 'oldest'\nlabels = { service = '${record.service}' }
 [source.event]\ntype = 'Scan.Detect.v1'\nentity_kind = 'ip'\nentity_value = '${record.ip}'
 severity_id = 5\nconfidence_bp = 10000\ncreated_at = '${record.time}'";
-const DENIAL: &str = "policy acme/private revision 1, rule pii: No personal data";
+const DENIAL: &str = "policy acme/private revision 1, clause pii: No personal data";
 
 /// A running gateway and its log. Dropping the value kills the process.
 pub(super) struct Gateway {
@@ -100,7 +100,7 @@ fn sign_private_event(dev: &Dev) -> String {
 }
 
 #[test]
-fn sources_obey_a_new_deny_rule_and_two_keys_corroborate_each_other() {
+fn sources_obey_a_new_denying_clause_and_two_keys_count_as_two_producers() {
     let dev = Dev::start();
     let bootstrap = dev.endpoints.brokers.join(",");
     let sender = Sender::new(&Connection { bootstrap, ..Connection::default() }).unwrap();
@@ -120,7 +120,7 @@ fn sources_obey_a_new_deny_rule_and_two_keys_corroborate_each_other() {
     fs::write(dev.path("private.yaml"), POLICY).unwrap();
     let keys = "--key administrators/admin-1.key --key administrators/admin-2.key";
     dev.expect(&format!("policy add private.yaml {keys}"), "outcome", "governance.applied");
-    // The topic has the socket's key, and thus learns of the rule at the same moment.
+    // The topic has the socket's key, and thus learns of the clause at the same moment.
     let wait = Wait::begin();
     while !sign_private_event(&dev).contains(DENIAL) {
         wait.pause("the socket still signs");

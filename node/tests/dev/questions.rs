@@ -39,7 +39,7 @@ pub(super) fn demo_has_an_answer_to_each_question(dev: &Dev) {
             "{command} lacks one of {parts:?}:\n{answer}"
         );
     }
-    assert_eq!(column(&dev.line("rule list --proposed"), "pending_rules", "held"), ["shadow"]);
+    assert_eq!(column(&dev.line("rule list --pending"), "pending_rules", "held"), ["shadow"]);
     each_filter_selects_its_events(dev);
     top_lists_count_by_name(dev);
     producers_show_verdicts_conduct_and_quota(dev);
@@ -49,7 +49,7 @@ pub(super) fn demo_has_an_answer_to_each_question(dev: &Dev) {
 
 fn each_filter_selects_its_events(dev: &Dev) {
     for (options, count) in [
-        ("--producer edge-2 --producer alice", 12),
+        ("--producer edge-2 --producer alice", 11),
         ("--type Network.Scan.v1 --outcome event.applied", 5),
         ("--type Network.Scan.v1 --outcome policy.denied", 0),
         ("--severity critical", 1),
@@ -94,7 +94,7 @@ fn producers_show_verdicts_conduct_and_quota(dev: &Dev) {
         |name: &str| list["rows"].as_array().unwrap().iter().find(|row| row["producer"] == name).unwrap();
     assert_eq!([&of("edge-2")["confirmed"], &of("edge-2")["false_positives"]], ["1", "0"], "{list}");
     assert_eq!([&of("sensor")["confirmed"], &of("sensor")["false_positives"]], ["0", "1"], "{list}");
-    assert!(of("edge-2")["conduct"] == "100 %" && of("sensor")["conduct"] != "100 %", "{list}");
+    assert_eq!(of("sensor")["conduct"], "100 %", "one refuted rule casts no doubt on a key");
     assert!(of("edge-1")["quota_used"].as_str().unwrap().contains("% of 100/"), "{list}");
     assert_eq!([&of("edge-1")["state"], &of("mail-1")["state"]], ["active", "silent"], "{list}");
 

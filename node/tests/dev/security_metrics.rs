@@ -12,7 +12,7 @@ const WEB: &str = r#"policy:
 "#;
 
 /// Waits until each series of the first node meets the condition, which gets the value and the expected number.
-fn until_all(dev: &Dev, series: &[(&str, f64)], condition: fn(&f64, &f64) -> bool) {
+pub(super) fn until_all(dev: &Dev, series: &[(&str, f64)], condition: fn(&f64, &f64) -> bool) {
     dev.until_line("debug report --out - --home node-1", |report| {
         let lines = report["metrics"].as_array().unwrap();
         series.iter().all(|(name, expected)| {
@@ -58,14 +58,12 @@ pub(super) fn count_an_attack(dev: &Dev) {
         (r#"outcomes_total{code="policy.denied",tenant="acme"}"#, 1.0),
         (r#"verdicts_total{tenant="acme",verdict="false_positive"}"#, 1.0),
         (r#"verdicts_total{tenant="acme",verdict="confirmed"}"#, 0.0),
-        (r#"rules_made_total{action="deny",origin="score",tenant="acme"}"#, 1.0),
-        (r#"rules_made_total{action="deny",origin="policy",tenant="acme"}"#, 1.0),
+        (r#"rules_made_total{action="deny",origin="policy",tenant="acme"}"#, 2.0),
         (r#"rules_made_total{action="deny",origin="requested",tenant="acme"}"#, 1.0),
-        // The verdict has lifted the rule of the score.
-        (r#"rules{action="deny",origin="score",tenant="acme"}"#, 0.0),
+        // The verdict has lifted the rule of the policy `score`.
         (r#"rules{action="deny",origin="policy",tenant="acme"}"#, 1.0),
         (r#"rules{action="deny",origin="requested",tenant="acme"}"#, 1.0),
-        (r#"policy_matches{policy="acme/web",rule="probe",tenant="acme"}"#, 1.0),
+        (r#"policy_matches{clause="probe",policy="acme/web",tenant="acme"}"#, 1.0),
         ("rule_delay_seconds_count", 3.0),
     ];
     until_all(dev, &exact, f64::eq);

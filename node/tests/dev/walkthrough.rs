@@ -80,7 +80,7 @@ fn operator_creates_rules_and_reviews_findings_after_demo() {
     rules_are_created_and_lifted(&dev);
     mistakes_are_explained(&dev);
     concurrent_commands_all_take_effect(&dev);
-    false_positive_lowers_score(&dev);
+    false_positive_ends_the_rule_and_leaves_the_score(&dev);
 }
 
 fn suggested_commands_have_an_answer(dev: &Dev) {
@@ -142,10 +142,10 @@ fn concurrent_commands_all_take_effect(dev: &Dev) {
     });
 }
 
-fn false_positive_lowers_score(dev: &Dev) {
-    let explain = format!("rule explain {SUBJECT}");
+fn false_positive_ends_the_rule_and_leaves_the_score(dev: &Dev) {
+    let explain = format!("rule explain {SUBJECT} --tenant acme");
     let first = dev.report("edge-1", "acme");
-    dev.says(&explain, "because", "1 producer, 2 of 3 points");
+    assert_eq!(dev.says(&explain, "result", "is not blocked")["producers"], "1");
     // The command reports a reused sequence number immediately, despite a long timeout and one unreachable
     // node.
     let mut endpoints = dev.endpoints.clone();
@@ -155,19 +155,20 @@ fn false_positive_lowers_score(dev: &Dev) {
     let again = dev.refusal("event send again.bin");
     assert!(again.contains("event.seq_"), "{again}");
     dev.report("mail-1", "globex");
-    dev.says(&explain, "because", "1 producer, 2 of 3 points");
+    assert_eq!(dev.says(&explain, "result", "is not blocked")["producers"], "1");
     let second = dev.report("edge-2", "acme");
-    // The confirmation gives the third point, so the rule outlasts the first finding.
-    dev.expect(&format!("event judge {second} confirm"), "result", "is confirmed");
-    dev.expect(&format!("event judge {first} false-positive"), "result", "is a false positive");
+    dev.expect(&format!("event judge {second} confirm"), "result", "is confirmed; nothing else changed");
+    assert_eq!(dev.says(&explain, "made_by", "policy */score")["producers"], "2");
+
+    let judge = format!("event judge {first} false-positive");
+    let judged = dev.expect(&judge, "now", "is not blocked");
+    assert_eq!(judged["result"], format!("finding {first} is a false positive"));
+    let repeated = dev.exits(0, &judge);
+    assert_eq!(repeated["result"], format!("finding {first} is a false positive; nothing else changed"));
     dev.says(&format!("event why {first}"), "weighs", "nothing");
-    let rule = dev.says(&explain, "support_now", "1 producer");
-    let listed = rule["rows"].as_array().unwrap().iter().find(|one| one["event"] == first.as_str());
-    assert_eq!(listed.unwrap()["verdict"], "false positive");
+    let rule = dev.says(&explain, "last_rule", "a verdict has refuted its event");
     let state = dev.get(&format!("/v1/state/ip/{SUBJECT}?tenant=acme"));
-    let findings = state["score"]["findings"].as_array().unwrap();
-    let judged = findings.iter().find(|one| one["event"] == first.as_str());
-    assert_eq!(judged.unwrap()["verdict"], "false_positive", "{state}");
+    assert_eq!(super::agents::column(&state["score"], "findings", "event"), [second]);
 
     let height = rule["proven"].as_str().unwrap().split([' ', ',']).nth(1).unwrap();
     let get = format!("state show ip {SUBJECT} --at-height {height}");

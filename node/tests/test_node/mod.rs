@@ -5,18 +5,23 @@
 pub mod agents;
 pub mod rights;
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use cybermesh_client::Endpoint;
+use cybermesh_effects::policies::{TRUSTED, compiled};
 use cybermesh_engine::{Admitted, CertifiedHead, EngineHandle, NodeState, Status, Submission, Submissions};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::secret::Secret;
+use cybermesh_executor::tree::Tree;
 use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
 use cybermesh_fixtures::events::{anomaly, bundle};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
 use cybermesh_model::chain::Chain;
+use cybermesh_model::rows::{Mode, Policies, Space, decode, keys};
 use cybermesh_proto::consensus::*;
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::genesis::{Genesis, Reach, TopicPartitions, TrustedGenesis};
@@ -65,17 +70,34 @@ pub struct Node {
     _folder: TempDir,
 }
 
-/// Builds a genesis whose only producer can trigger rules without corroboration.
+/// Builds a genesis whose only producer is in the group `trusted`.
 fn first(members: &[Member], producer: &NamedSigner) -> TrustedGenesis {
     let plain = genesis(members, Scheme::Ed25519, &[(producer.key_list(), "det-1")]);
     let registry = plain.registry.iter().cloned().map(|mut key| {
         key.standing_bp = 10_000;
-        key.reach = Reach { denies_alone: true, all_tenants: true };
+        key.reach = Reach::AllTenants;
+        key.groups = List::truncated(Text::new("trusted"));
         key.types = List::new(["Anomaly.*", "Rule.*"].map(|one| Text::new(one).unwrap()).to_vec()).unwrap();
         key
     });
     let registry = List::new(registry.collect()).unwrap();
     TrustedGenesis::from_local(Genesis { topics: TopicPartitions::all(1), registry, ..plain }, &Fast).unwrap()
+}
+
+/// Returns the state of the genesis with the policy [`TRUSTED`], so that a finding in the first block makes a rule.
+fn first_state(genesis: &TrustedGenesis) -> GenesisState {
+    let plain = GenesisState::new(genesis).unwrap();
+    let mut rows = BTreeMap::from_iter(plain.writes);
+    let key = keys::subtree(Space::Policies, "*");
+    let policies: Policies = decode(&key, rows[&key].as_ref().unwrap()).unwrap();
+    let revision = policies.next(compiled(TRUSTED), Mode::Enabled);
+    rows.insert(keys::revision("*", revision.number), Some(encode_canonical(&revision)));
+    rows.insert(key, Some(encode_canonical(&policies.with(revision).unwrap())));
+
+    let writes = Vec::from_iter(rows);
+    let tree = Tree::default().update(&writes, |subtree| Secret::FIRST.salt(Height::ZERO, subtree)).unwrap();
+    let parent = Parent { state_root: tree.tree.root(), ..plain.parent };
+    GenesisState { writes, tree, parent }
 }
 
 impl Node {
@@ -89,7 +111,7 @@ impl Node {
         let producer = producer("det-1", Algorithm::MlDsa44);
         let trusted = Arc::new(first(&members, &producer));
         let owner = Owner { chain: trusted.chain(), instance: InstanceId([1; 16]) };
-        let state = GenesisState::new(&trusted).unwrap();
+        let state = first_state(&trusted);
         let block = trusted.genesis().first_header().id();
         let first =
             InitialState { writes: &state.writes, tree: &state.tree, block, quarantines: &[], due: None };

@@ -24,6 +24,11 @@ pub(crate) fn proven(decision: &Decision, value: &Value) -> Value {
     json!({ "value": value, "height": decision.height.get(), "time_ms": decision.time_us.get() / 1000 })
 }
 
+/// Reads the only field of a rule that is the node's word.
+pub(crate) fn title_of(rule: Fields<'_>) -> pb::Rule {
+    pb::Rule { title: rule.optional_text("title").map(Into::into), ..Default::default() }
+}
+
 impl Follower {
     /// Runs a constructor, which returns the result of the operation, over the rows of a reply's proof.
     pub(crate) fn rebuild(

@@ -89,9 +89,15 @@ fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -
             follow_epochs(&mut follower.light_client, &reply.byte_list("epoch_changes")?, &PureRust)?;
             Ok(Value::Null)
         }
-        "GetSubject" => follower.ask::<pb::GetSubjectRequest>(request, None),
+        "GetSubject" => {
+            let rule = Some(answers::title_of(request.get("reply").get("rule")));
+            follower.ask::<pb::GetSubjectRequest>(request, Some(pb::Subject { rule, ..Default::default() }))
+        }
         "GetRow" => follower.ask::<pb::GetRowRequest>(request, None),
-        "ListRules" => follower.ask::<pb::ListRulesRequest>(request, None),
+        "ListRules" => {
+            let rules = request.get("reply").list("rules").map(answers::title_of).collect();
+            follower.ask::<pb::ListRulesRequest>(request, Some(pb::RuleList { rules, ..Default::default() }))
+        }
         "ListPendingRules" => follower.ask::<pb::ListPendingRulesRequest>(request, None),
         "ListPolicies" => follower.ask::<pb::ListPoliciesRequest>(request, None),
         "ListAgents" => follower.ask::<pb::ListAgentsRequest>(request, None),

@@ -5,8 +5,6 @@ use cybermesh_proto::genesis::{Limits, TrustedGenesis};
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::{ChainId, DecisionHash, Digest, Supported, TimeUs};
 
-use crate::protected::Protected;
-
 /// The inbound topics of bundles.
 pub const SOURCES: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
 
@@ -26,8 +24,6 @@ pub struct Chain {
     /// The time of the genesis.
     pub time_us: TimeUs,
     partitions: Vec<u32>,
-    /// The subjects that no rule may deny.
-    pub protected: Protected,
     /// The number of threads that encode and hash.
     pub threads: usize,
 }
@@ -45,7 +41,6 @@ impl Chain {
             supported: Supported::by_this_program(),
             time_us: genesis.time_us,
             partitions: genesis.topics.iter().map(|topic| topic.partitions).collect(),
-            protected: Protected::new(&genesis.protected),
             threads: 1,
         }
     }
@@ -73,7 +68,6 @@ impl Chain {
             supported: Supported::by_this_program(),
             time_us: TimeUs::ZERO,
             partitions: vec![1; TOPICS.len()],
-            protected: Protected::new(&[]),
             threads: 1,
         }
     }

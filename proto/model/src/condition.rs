@@ -6,13 +6,14 @@
 use core::cell::OnceCell;
 
 use cybermesh_proto::event::is_label_name;
+use cybermesh_proto::genesis::Groups;
 use cybermesh_proto::limits::EVENT_TEXT_MAX;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::text_is_clean;
 use cybermesh_proto::scope::is_short_name;
 use cybermesh_proto::{numbered, union};
+use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::rows::Groups;
 use crate::subject::{Net, Subject};
 
 /// A tree has at most 16 levels, which bounds the recursion of the evaluator.
@@ -43,6 +44,9 @@ numbered! {
         Clearance = 5 "event.clearance",
         Tlp = 6 "event.tlp",
         Standing = 7 "producer.standing",
+        Score = 8 "subject.score",
+        Producers = 9 "subject.producers",
+        Conduct = 10 "producer.conduct",
     }
 }
 
@@ -127,8 +131,24 @@ union!(Node {
 #[serde(transparent)]
 pub struct Condition(pub Vec<Node>);
 
+/// The value 1 in basis points.
+pub const BP_SCALE: u64 = 10_000;
+
+/// The two numbers that a condition reads from a subject's entries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+pub struct Score {
+    /// The score in basis points.
+    pub bp: u16,
+    /// The number of producers that count.
+    pub producers: u8,
+}
+
 /// All that a condition can read. The payload is not part of it.
 pub struct Facts<'a> {
+    /// The subject's score after the event.
+    pub score: Score,
+    /// The conduct of the event's key, in basis points.
+    pub conduct_bp: u64,
     event: &'a Event,
     subject: Option<&'a Subject>,
     owner: &'a str,
@@ -141,14 +161,23 @@ impl<'a> Facts<'a> {
     /// Collects an event, its subject if that is valid, and the registered owner, groups and standing of its key. The
     /// labels and the groups must ascend, as their decoders demand.
     #[must_use]
-    pub const fn new(
+    pub fn new(
         event: &'a Event,
         subject: Option<&'a Subject>,
         owner: &'a str,
         groups: &'a Groups,
         standing_bp: u16,
     ) -> Self {
-        Self { event, subject, owner, groups, standing_bp, net: OnceCell::new() }
+        Self {
+            score: Score::default(),
+            conduct_bp: BP_SCALE,
+            event,
+            subject,
+            owner,
+            groups,
+            standing_bp,
+            net: OnceCell::new(),
+        }
     }
 
     /// Returns the value of a string.
@@ -186,6 +215,9 @@ impl<'a> Facts<'a> {
             NumberField::Clearance => self.event.clearance.into(),
             NumberField::Tlp => self.event.tlp.into(),
             NumberField::Standing => self.standing_bp.into(),
+            NumberField::Score => self.score.bp.into(),
+            NumberField::Producers => self.score.producers.into(),
+            NumberField::Conduct => self.conduct_bp.cast_signed(),
         }
     }
 
@@ -215,6 +247,12 @@ impl Condition {
     #[must_use]
     pub fn holds(&self, facts: &Facts<'_>) -> bool {
         trees(&self.0).all(|tree| holds(tree, facts))
+    }
+
+    /// Returns whether the condition reads one of these inputs.
+    #[must_use]
+    pub fn reads(&self, fields: &[NumberField]) -> bool {
+        self.0.iter().any(|node| matches!(node, Node::Number((field, ..)) if fields.contains(field)))
     }
 
     /// Checks that the nodes form at most one tree, which can be printed without hiding anything.

@@ -1,41 +1,59 @@
-//! Counts the matches of one policy rule for one subject, by the events' own times.
+//! Counts the matches of one clause for one subject, by the events' own times.
 //!
 //! The order in which events arrive does not matter, unless an event comes after more than `count` newer ones, or after
 //! a newer one of its `distinct` value. Such an event can be missed, but a counter never fires without `count` events inside one window.
 
+use std::cmp::Reverse;
+
+use cybermesh_proto::{Digest, Kid};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use crate::flat::{self, Buffer, Flat, take};
 use crate::policy::{DAY_MS, Trigger};
 
 /// Offences are forgotten a week after the last rule ended.
 pub const MEMORY_MS: u64 = 7 * DAY_MS;
 
-/// The policy rule to which a counter belongs.
+/// The clause to which a counter belongs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct CounterId {
     /// Whether the policy is the tenant's own, and not one of `*`.
     pub is_own: bool,
     /// The policy's revision, which no other policy of its tenant has.
     pub revision: u64,
-    /// The position of the policy rule.
-    pub rule: u8,
+    /// The position of the clause.
+    pub clause: u8,
+    /// Whether the counter has the events for which `propose_if` holds.
+    pub is_doubted: bool,
 }
 
 /// A counter.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Counter {
-    /// The policy rule.
+    /// The clause.
     pub id: CounterId,
     /// The number of offences so far.
     pub offences: u32,
     /// The end of the last offence's rule. Earlier events no longer count.
     pub until_ms: u64,
-    /// The newest times, ascending, each with the hash of its `distinct` value or 0.
-    pub events: Vec<(u64, u32)>,
+    /// The newest counts, ascending.
+    #[serde(with = "flat")]
+    pub counts: Vec<Count>,
+}
+
+/// One counted event.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Count {
+    /// The event's time.
+    pub at_ms: u64,
+    /// The hash of the event's `distinct` value, or 0.
+    pub value: u32,
+    /// The event's key.
+    pub kid: Kid,
 }
 
 /// The result of a counter that fired.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Offence {
     /// The number of the offence, from 1.
     pub number: u32,
@@ -43,22 +61,13 @@ pub struct Offence {
     pub span_ms: u64,
     /// The end of the rule.
     pub until_ms: u64,
+    /// The key of each counted event, ascending.
+    pub keys: Vec<Kid>,
+    /// The key with the most counted events.
+    pub main_key: Kid,
 }
 
 impl Counter {
-    /// Returns a counter that has seen no event.
-    #[must_use]
-    pub const fn new(id: CounterId) -> Self {
-        Self { id, offences: 0, until_ms: 0, events: Vec::new() }
-    }
-
-    /// Returns a copy that takes one more event without growing.
-    pub fn with_room(&self) -> Self {
-        let mut events = Vec::with_capacity(self.events.len().saturating_add(1));
-        events.extend_from_slice(&self.events);
-        Self { events, ..*self }
-    }
-
     /// Takes back the last offence, whose rule does not stand, and counts from this time again.
     pub fn reopen(&mut self, at_ms: u64) {
         self.offences = self.offences.saturating_sub(1);
@@ -67,40 +76,64 @@ impl Counter {
 
     /// Returns whether the counter is full of times that are later than this one.
     pub fn has_passed(&self, trigger: &Trigger, at_ms: u64) -> bool {
-        self.events.len() / 2 >= usize::from(trigger.count)
-            && self.events.first().is_some_and(|kept| kept.0 > at_ms)
+        self.counts.len() / 2 >= usize::from(trigger.count)
+            && self.counts.first().is_some_and(|kept| kept.at_ms > at_ms)
     }
 
-    /// Counts an event of the time `at_ms`. `value` is the hash of its `distinct` value, if the trigger has one.
-    pub fn add(&mut self, trigger: &Trigger, at_ms: u64, value: Option<u32>, now_ms: u64) -> Option<Offence> {
-        if at_ms < self.until_ms {
+    /// Counts an event. After an offence, the caller [closes](Self::close) it or drops some of its counts.
+    pub fn add(&mut self, trigger: &Trigger, new: Count) -> Option<Offence> {
+        let is_same = |kept: &Count| trigger.distinct.is_some() && kept.value == new.value;
+        if new.at_ms < self.until_ms
+            || self.counts.iter().any(|kept| is_same(kept) && kept.at_ms >= new.at_ms)
+        {
             return None;
         }
-        if let Some(position) = value.and_then(|value| self.events.iter().position(|kept| kept.1 == value)) {
-            if self.events.get(position)?.0 >= at_ms {
-                return None;
-            }
-            self.events.remove(position);
-        }
-        let event = (at_ms, value.unwrap_or(0));
-        self.events.insert(self.events.partition_point(|kept| *kept <= event), event);
-        // No window fired before, so a window that fires now contains the new event.
+        self.counts.retain(|kept| !is_same(kept));
+        self.counts.insert(self.counts.partition_point(|kept| *kept <= new), new);
+
         let count = usize::from(trigger.count.max(1));
-        let mut windows =
-            self.events.windows(count).filter_map(|window| Some((window.first()?.0, window.last()?.0)));
-        let Some((first, last)) =
-            windows.rfind(|(first, last)| last.saturating_sub(*first) <= trigger.within_ms)
-        else {
-            self.events.drain(..self.events.len().saturating_sub(count.saturating_mul(2)));
-            return None;
-        };
-        let earlier = if last.saturating_sub(self.until_ms) < MEMORY_MS { self.offences } else { 0 };
-        let lifetime_ms = trigger.for_ms.get(earlier as usize).or(trigger.for_ms.last())?;
-        let number = earlier.saturating_add(1);
-        self.until_ms = last.saturating_add(*lifetime_ms);
+        let offence = self.counts.windows(count).rev().find_map(|run| self.offence(trigger, run));
+        if offence.is_none() {
+            self.counts.drain(..self.counts.len().saturating_sub(count.saturating_mul(2)));
+        }
+        offence
+    }
+
+    /// Records an offence. The counter then skips the events before its end.
+    pub fn close(&mut self, offence: &Offence, now_ms: u64) {
         // An offence that is already over does not escalate, or backdated events could prepare long blocks unseen.
-        self.offences = if self.until_ms > now_ms { number } else { earlier };
-        self.events.retain(|(time, _)| *time >= self.until_ms);
-        Some(Offence { number, span_ms: last.saturating_sub(first), until_ms: self.until_ms })
+        self.offences = offence.number.saturating_sub((offence.until_ms <= now_ms).into());
+        self.until_ms = offence.until_ms;
+        self.counts.retain(|count| count.at_ms >= offence.until_ms);
+    }
+
+    fn offence(&self, trigger: &Trigger, run: &[Count]) -> Option<Offence> {
+        let last_ms = run.last()?.at_ms;
+        let span_ms = last_ms.saturating_sub(run.first()?.at_ms);
+        if span_ms > trigger.within_ms {
+            return None;
+        }
+
+        let earlier = if last_ms.saturating_sub(self.until_ms) < MEMORY_MS { self.offences } else { 0 };
+        let lifetime_ms = trigger.for_ms.get(earlier as usize).or(trigger.for_ms.last())?;
+        let until_ms = last_ms.saturating_add(*lifetime_ms);
+        let mut keys = Vec::from_iter(run.iter().map(|count| count.kid));
+        keys.sort_unstable();
+        let main_key = *keys.chunk_by(Kid::eq).min_by_key(|same| Reverse(same.len()))?.first()?;
+        Some(Offence { number: earlier.saturating_add(1), span_ms, until_ms, keys, main_key })
+    }
+}
+
+impl Flat for Count {
+    fn write(&self, out: &mut Buffer) {
+        out.extend_from_slice(&self.at_ms.to_be_bytes());
+        out.extend_from_slice(&self.value.to_be_bytes());
+        out.extend_from_slice(self.kid.0.as_bytes());
+    }
+
+    fn read(rest: &mut &[u8]) -> Option<Self> {
+        let at_ms = u64::from_be_bytes(take(rest)?);
+        let value = u32::from_be_bytes(take(rest)?);
+        Some(Self { at_ms, value, kid: Kid(Digest::new(take(rest)?)) })
     }
 }

@@ -1,23 +1,17 @@
 //! Encodes a list of small records as one byte string.
 //!
-//! The row of a busy subject has over a hundred such records, and every block decodes and encodes that row. As CBOR
-//! arrays, they would cost more than the subject's findings.
+//! Each block decodes and encodes thousands of such records. As CBOR arrays, they would cost more than their findings.
 
 use cybermesh_proto::wire::Blob;
 use serde::de::Error as _;
 use serde::{Deserialize as _, Deserializer, Serializer};
 use smallvec::SmallVec;
 
-/// The size of a list. The 64 contributors of a subject take at most 6,272 bytes.
-const LIST_BYTES_MAX: usize = 8 * 1024;
-/// Every record contains a hash, so this size bounds the number of records in a list.
-const RECORD_BYTES_MIN: usize = 32;
-
-/// A list that usually has one element, and then needs no allocation.
-pub type Few<T> = SmallVec<[T; 1]>;
+/// The size of a list. The 200 counts of a counter take 8,800 bytes.
+const LIST_BYTES_MAX: usize = 16 * 1024;
 
 /// The encoding of a list.
-pub(crate) type Buffer = SmallVec<[u8; 4096]>;
+pub(crate) type Buffer = SmallVec<[u8; 1024]>;
 
 /// A record of a flat list.
 pub(crate) trait Flat: Sized {
@@ -35,7 +29,7 @@ pub(crate) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     Some(*head)
 }
 
-pub(crate) fn serialize<T: Flat, S: Serializer>(list: &Few<T>, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize<T: Flat, S: Serializer>(list: &[T], serializer: S) -> Result<S::Ok, S::Error> {
     let mut bytes = Buffer::new();
     for record in list {
         record.write(&mut bytes);
@@ -43,10 +37,10 @@ pub(crate) fn serialize<T: Flat, S: Serializer>(list: &Few<T>, serializer: S) ->
     serializer.serialize_bytes(&bytes)
 }
 
-pub(crate) fn deserialize<'de, T: Flat, D: Deserializer<'de>>(deserializer: D) -> Result<Few<T>, D::Error> {
+pub(crate) fn deserialize<'de, T: Flat, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     let bytes = Blob::<LIST_BYTES_MAX>::deserialize(deserializer)?;
     let mut rest = bytes.as_slice();
-    let mut list = Few::with_capacity(rest.len() / RECORD_BYTES_MIN);
+    let mut list = Vec::new();
     while !rest.is_empty() {
         list.push(T::read(&mut rest).ok_or_else(|| D::Error::custom("invalid record in a flat list"))?);
     }

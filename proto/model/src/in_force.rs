@@ -8,13 +8,10 @@ use cybermesh_proto::access::ALL_TENANTS;
 
 use crate::condition::Facts;
 use crate::counter::CounterId;
-use crate::parameters::Parameters;
-use crate::policy::{
-    Action, MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, PolicyRule, Quota, Score, Thresholds,
-};
+use crate::policy::{Action, Clause, Per, Policy, PolicyId, Quota};
 use crate::protected::Protected;
 use crate::rows::{Account, Mode, Policies, Revision, Space, keys, read};
-use crate::subject::{Kind, Subject};
+use crate::subject::Subject;
 use crate::view::{View, ViewError};
 
 /// The enabled and the shadow policies of a tenant.
@@ -22,6 +19,7 @@ use crate::view::{View, ViewError};
 pub struct InForce {
     /// The policies of `*` by name, and then the tenant's by name.
     pub policies: Vec<Running>,
+    protected: OnceLock<Protected>,
 }
 
 /// A policy that is enabled or a shadow.
@@ -50,24 +48,20 @@ impl Running {
         !listed.is_empty() && self.never_block.get_or_init(|| Protected::of(listed.clone())).lists(subject)
     }
 
-    /// Names one of the policy's rules for people.
-    pub fn name_of(&self, rule: &PolicyRule) -> String {
-        format!("policy {} revision {}, rule {}", self.policy().id, self.revision.number, rule.name)
+    /// Returns the reason for an event that one of the policy's clauses denies.
+    pub fn denial(&self, Clause { name, message, .. }: &Clause) -> String {
+        let separator = if message.is_empty() { "" } else { ": " };
+        format!(
+            "policy {} revision {}, clause {name}{separator}{message}",
+            self.policy().id,
+            self.revision.number
+        )
     }
 
-    /// Returns the reason for an event that one of the policy's rules denies.
-    pub fn denial(&self, rule: &PolicyRule) -> String {
-        let separator = if rule.message.is_empty() { "" } else { ": " };
-        format!("{}{separator}{}", self.name_of(rule), rule.message)
-    }
-
-    /// Returns the id of a policy rule's counters.
-    pub fn counter_id(&self, rule: u8) -> CounterId {
-        CounterId {
-            is_own: self.policy().id.tenant.as_str() != ALL_TENANTS,
-            revision: self.revision.number,
-            rule,
-        }
+    /// Returns the id of a clause's counters.
+    pub fn counter_id(&self, clause: u8, is_doubted: bool) -> CounterId {
+        let is_own = self.policy().id.tenant.as_str() != ALL_TENANTS;
+        CounterId { is_own, revision: self.revision.number, clause, is_doubted }
     }
 }
 
@@ -78,6 +72,7 @@ impl InForce {
         let running = revisions.filter(|revision| revision.mode != Mode::Disabled);
         Self {
             policies: running.map(|revision| Running { revision, never_block: OnceLock::new() }).collect(),
+            protected: OnceLock::new(),
         }
     }
 
@@ -94,41 +89,41 @@ impl InForce {
         enabled().filter(is_own).chain(enabled().filter(move |policy| !is_own(policy)))
     }
 
+    /// Returns the policy and the clause of a counter, unless its revision is no longer in force.
+    pub fn counted_by(&self, id: CounterId) -> Option<(&PolicyId, &Clause)> {
+        let running =
+            self.policies.iter().find(|running| running.counter_id(id.clause, id.is_doubted) == id)?;
+        Some((&running.policy().id, running.policy().clauses.get(usize::from(id.clause))?))
+    }
+
     /// Returns the policy with this id, unless it is disabled.
     pub fn find(&self, id: &PolicyId) -> Option<&Running> {
         self.policies.iter().find(|running| running.policy().id == *id)
     }
 
-    /// Returns whether an enabled policy has the subject in `never_block`.
+    /// Returns whether no rule may deny or quarantine the subject.
+    #[must_use]
+    pub fn protects(&self, subject: &Subject) -> bool {
+        let listed = self.by_precedence().flat_map(|policy| policy.protected.iter().cloned());
+        self.protected.get_or_init(|| Protected::new(listed)).covers(subject)
+    }
+
+    /// Returns whether the subject is protected, or an enabled policy has it in `never_block`.
     #[must_use]
     pub fn spares(&self, subject: &Subject) -> bool {
-        self.policies.iter().any(|running| running.is_enabled() && running.spares(subject))
+        self.protects(subject)
+            || self.policies.iter().any(|running| running.is_enabled() && running.spares(subject))
     }
 
-    /// Returns the enabled policy rules that deny events, each with its reason, in the order in which a block tries them.
+    /// Returns the enabled clauses that deny events, each with its reason, in the order in which a block tries them.
     #[must_use]
-    pub fn deny_rules(&self) -> Vec<(PolicyRule, String)> {
+    pub fn deny_clauses(&self) -> Vec<(Clause, String)> {
         let mut found = Vec::new();
         for running in self.policies.iter().filter(|running| running.is_enabled()) {
-            let rules = running.policy().rules.iter().filter(|rule| rule.action == Action::Deny);
-            found.extend(rules.map(|rule| (rule.clone(), running.denial(rule))));
+            let clauses = running.policy().clauses.iter().filter(|clause| clause.action == Action::Deny);
+            found.extend(clauses.map(|clause| (clause.clone(), running.denial(clause))));
         }
         found
-    }
-
-    /// Returns the thresholds of the score and its `max_blocks`, or `None` if the score makes no rules. A key keeps the
-    /// chain's thresholds, so that no policy can lock an operator out.
-    #[must_use]
-    pub fn score(&self, parameters: &Parameters, subject: &Subject) -> Option<(Thresholds, u32)> {
-        let set = self.by_precedence().find_map(|policy| Some((policy.score?, policy.max_blocks)));
-        match set.filter(|_| subject.kind() != Kind::Producer) {
-            Some((Score::Off(()), _)) => None,
-            Some((Score::On(thresholds), max_blocks)) => Some((thresholds, max_blocks)),
-            None => {
-                let Parameters { deny_score: deny, lift_score, rule_ttl_ms: ttl_ms, .. } = *parameters;
-                Some((Thresholds { deny, lift: lift_score.min(deny), ttl_ms }, MAX_BLOCKS_DEFAULT))
-            }
-        }
     }
 
     /// Returns the tenant's weight in the mempool.

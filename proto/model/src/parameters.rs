@@ -1,7 +1,6 @@
 //! The execution parameters that administrators can change, with their defaults and bounds. See
 //! `docs/reference/effects.md`, section 9.
 
-use cybermesh_proto::access::ALL_TENANTS;
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::rows::row;
@@ -58,28 +57,14 @@ parameters! {
     severity_6: 10_000 in 0..=10_000,
     /// Weight of severity 99, other.
     severity_99: 500 in 0..=10_000,
-    /// The half-life of a contribution's weight.
+    /// The half-life of a finding's weight.
     half_life_ms: 86_400_000 in 60_000..=31_536_000_000,
-    /// The score at which an automatic rule is created.
-    deny_score: 8_000 in 1_000..=10_000,
-    /// The score below which an automatic rule is lifted.
-    lift_score: 6_000 in 0..=10_000,
-    /// The number of points at which a subject counts as corroborated.
-    corroboration: 3 in 3..=16,
-    /// The minimum weight at which a producer counts towards corroboration.
-    corroboration_floor: 500 in 1..=10_000,
-    /// The lifetime of an automatic rule.
-    rule_ttl_ms: 3_600_000 in 60_000..=2_592_000_000,
+    /// The minimum weight at which a producer counts in `subject.producers`.
+    weight_floor: 500 in 1..=10_000,
     /// The maximum lifetime of a requested rule.
     requested_ttl_max_ms: 2_592_000_000 in 60_000..=31_536_000_000,
     /// Priority of automatic rules.
     automatic_priority: 100 in 0..=1_000,
-    /// The share of a producer's lost conduct that a confirmation restores, in basis points.
-    conduct_gain: 500 in 0..=10_000,
-    /// The share of conduct that a refutation removes, in basis points.
-    conduct_loss: 500 in 0..=10_000,
-    /// The share of conduct that a false positive removes, in basis points.
-    conduct_loss_false: 2_000 in 0..=10_000,
     /// The age after which an event is late and a hole in a stream is reported.
     max_age_ms: 300_000 in 1_000..=31_536_000_000,
     /// The maximum time by which an event may be dated ahead of its block.
@@ -88,9 +73,7 @@ parameters! {
     gap_ms: 600_000 in 60_000..=86_400_000,
     /// The number of heights for which a validator does not lead after an offense.
     quarantine_heights: 10_000 in 100..=10_000_000,
-    /// A flag that is 1 if the findings of all tenants make up one joint score for each subject.
-    shared_findings: 0 in 0..=1,
-    /// The number of scores of one tenant above which its oldest scores without a rule are deleted.
+    /// The number of subjects of one tenant above which its oldest rows are deleted.
     scores_max: 1_000_000 in 1..=100_000_000,
     /// The maximum number of automatic rules of one tenant, and apart from them of its requested rules.
     rules_max: 100_000 in 1..=100_000,
@@ -111,12 +94,6 @@ impl Parameters {
         self.agent_ack_quiet_ms.max(self.agent_ack_min_ms)
     }
 
-    /// Returns the scope of the scores to which the findings and verdicts of a tenant go.
-    #[must_use]
-    pub const fn score_scope<'a>(&self, tenant: &'a str) -> &'a str {
-        if self.shared_findings == 0 { tenant } else { ALL_TENANTS }
-    }
-
     /// The weight of an event's severity.
     #[must_use]
     pub const fn severity(&self, severity_id: u32) -> u64 {
@@ -133,4 +110,4 @@ impl Parameters {
     }
 }
 
-row!(Parameters, Parameters, "parameters row", 512);
+row!(Parameters, Parameters, "parameters row");

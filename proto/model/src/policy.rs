@@ -5,22 +5,22 @@
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::limits::{NAME_BYTES_MAX, POLICY_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::message::text_is_clean;
+use cybermesh_proto::numbered;
 use cybermesh_proto::scope::{is_short_name, is_tenant};
 use cybermesh_proto::wire::{Text, Wire, encode_canonical};
-use cybermesh_proto::{numbered, union};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use thiserror::Error;
 
-use crate::condition::{Condition, Facts, Likeness, Node, Operand};
+use crate::condition::{Condition, Facts, Likeness, Node, NumberField, Operand};
 use crate::subject::Subject;
 
-/// The policy rules of a tenant.
-pub const RULES_MAX: usize = 64;
+/// The clauses of a tenant.
+pub const CLAUSES_MAX: usize = 64;
 /// The policies of a tenant, including the disabled ones.
-pub const POLICIES_MAX: usize = 16;
-/// The events that one policy rule can wait for.
+pub const POLICIES_MAX: usize = 20;
+/// The events that one clause can wait for.
 pub const COUNT_MAX: u8 = 100;
-/// The new automatic rules of a policy in an hour, unless the policy sets `max_blocks`.
+/// The new automatic rules of a policy in an hour, for each key and family, unless the policy sets `max_blocks`.
 pub const MAX_BLOCKS_DEFAULT: u32 = 1000;
 
 const SECOND_MS: u64 = 1000;
@@ -36,7 +36,7 @@ const NEVER_BLOCKED: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.168.0.0/
     208.67.222.222/32 208.67.220.220/32 2620:119:35::35/128 2620:119:53::53/128";
 
 numbered! {
-    /// What a matching policy rule does.
+    /// What a matching clause does.
     Action {
         /// Makes a rule that denies the subject.
         Block = 1 "block",
@@ -87,48 +87,28 @@ pub struct Policy {
     pub id: PolicyId,
     /// The author's own version, which has no effect.
     pub version: String,
-    /// The thresholds of the score, if the policy sets them.
-    pub score: Option<Score>,
+    /// The subjects that no rule may deny or quarantine, not even that of an operator.
+    pub protected: Vec<Subject>,
     /// The subjects that get no automatic rule.
     pub never_block: Vec<Subject>,
-    /// The number of new rules in an hour beyond which the policy only proposes.
+    /// The number of new rules in an hour, for each key and family, beyond which the policy only proposes.
     pub max_blocks: u32,
-    /// The policy rules, in the order in which they act.
-    pub rules: Vec<PolicyRule>,
+    /// The events that count apart, and for which the policy only proposes.
+    pub propose_if: Option<Condition>,
+    /// The clauses, in the order in which they act.
+    pub clauses: Vec<Clause>,
     /// The quotas. For each [`Per`], the first match wins.
     pub quotas: Vec<Quota>,
     /// The tenant's share of a full mempool, if the policy sets it.
     pub weight: Option<u8>,
 }
 
-/// Whether the score makes rules.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Score {
-    /// The score makes no rule.
-    Off(()),
-    /// The score makes rules at these thresholds.
-    On(Thresholds),
-}
-
-union!(Score { 1 => Off(()), 2 => On(Thresholds) });
-
-/// The thresholds of the score.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Thresholds {
-    /// The score at which a rule is made.
-    pub deny: u64,
-    /// The score below which the rule is lifted.
-    pub lift: u64,
-    /// The lifetime of the rule, unless it is renewed.
-    pub ttl_ms: u64,
-}
-
 /// One entry of a policy's `rules`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct PolicyRule {
+pub struct Clause {
     /// The name, which is unique in the policy.
     pub name: Text<NAME_BYTES_MAX>,
-    /// The events that the policy rule is about.
+    /// The events that the clause is about.
     pub condition: Condition,
     /// The events among them that are in order, and therefore do not match.
     pub require: Option<Condition>,
@@ -190,6 +170,12 @@ pub struct Invalid {
 }
 
 impl Action {
+    /// Returns whether the action decides if an event reaches the score.
+    #[must_use]
+    pub const fn is_filter(self) -> bool {
+        matches!(self, Self::Deny | Self::Ignore)
+    }
+
     /// Returns whether the action makes or proposes a rule.
     #[must_use]
     pub const fn has_trigger(self) -> bool {
@@ -212,6 +198,16 @@ fn demand(holds: bool, problem: &'static str) -> Result<(), &'static str> {
     if holds { Ok(()) } else { Err(problem) }
 }
 
+/// Checks a condition that runs before the event takes effect, and also outside the executor.
+fn check_stateless(condition: &Condition) -> Result<(), &'static str> {
+    condition.check()?;
+    let reads_state = condition.reads(&[NumberField::Score, NumberField::Producers, NumberField::Conduct]);
+    demand(
+        !reads_state,
+        "the condition of a `deny`, an `ignore` or a quota cannot read the score or the conduct",
+    )
+}
+
 const NAME_RULE: &str = "a name has 1 to 64 letters, digits, `.`, `_` and `-`";
 
 impl Policy {
@@ -221,10 +217,11 @@ impl Policy {
         Self {
             id: PolicyId { tenant: Text::of_char::<'*'>(), name: Text::of_bytes(b"defaults") },
             version: "1.0.0".into(),
-            score: None,
+            protected: Vec::new(),
             never_block: NEVER_BLOCKED.split(' ').filter_map(|net| Subject::parse("cidr", net)).collect(),
             max_blocks: MAX_BLOCKS_DEFAULT,
-            rules: Vec::new(),
+            propose_if: None,
+            clauses: Vec::new(),
             quotas: Vec::new(),
             weight: None,
         }
@@ -244,45 +241,47 @@ impl Policy {
         field("version", text_is_clean(&self.version, 1, 32), "a version has 1 to 32 visible bytes")?;
         field("max_blocks", self.max_blocks <= 1_000_000, "`max_blocks` is at most 1,000,000")?;
         field("weight", matches!(self.weight, None | Some(1..=100)), "a weight is between 1 and 100")?;
-        if let Some(Score::On(Thresholds { deny, lift, ttl_ms })) = self.score {
-            field("score", (1000..=10_000).contains(&deny), "`deny` is between 1,000 and 10,000")?;
-            field("score", lift <= deny, "`lift` is at most `deny`")?;
-            field("score", (MINUTE_MS..=30 * DAY_MS).contains(&ttl_ms), "`ttl` is between 1m and 30d")?;
-        }
-        for (index, subject) in self.never_block.iter().enumerate() {
-            let parsed = Subject::parse(subject.kind.as_str(), subject.value.as_str());
-            let is_valid = parsed.as_ref() == Some(subject) && subject.kind().has_score();
-            demand(is_valid, "no automatic rule can name this subject")
-                .map_err(at("never_block", Some(index)))?;
+        field(
+            "protected",
+            tenant == ALL_TENANTS || self.protected.is_empty(),
+            "only a policy of `*` has `protected`",
+        )?;
+        self.propose_if.iter().try_for_each(Condition::check).map_err(at("propose_if", None))?;
+        for (name, list) in [("protected", &self.protected), ("never_block", &self.never_block)] {
+            for (index, subject) in list.iter().enumerate() {
+                let parsed = Subject::parse(subject.kind.as_str(), subject.value.as_str());
+                let is_valid = parsed.as_ref() == Some(subject) && subject.kind().has_score();
+                demand(is_valid, "no automatic rule can name this subject").map_err(at(name, Some(index)))?;
+            }
         }
         for (index, quota) in self.quotas.iter().enumerate() {
             quota.check().map_err(at("quotas", Some(index)))?;
         }
         // The totals come first, because they bound the search for equal names.
         check_totals(&[self])?;
-        for (index, rule) in self.rules.iter().enumerate() {
-            let is_new = self.rules.iter().take(index).all(|earlier| earlier.name != rule.name);
-            let checked = demand(is_new, "two policy rules have this name").and_then(|()| rule.check());
+        for (index, clause) in self.clauses.iter().enumerate() {
+            let is_new = self.clauses.iter().take(index).all(|earlier| earlier.name != clause.name);
+            let checked = demand(is_new, "two clauses have this name").and_then(|()| clause.check());
             checked.map_err(at("rules", Some(index)))?;
         }
         Ok(())
     }
 
     fn nodes(&self) -> impl Iterator<Item = &Node> {
-        let of_rules = self.rules.iter().flat_map(|rule| rule.require.iter().chain([&rule.condition]));
-        of_rules.chain(self.quotas.iter().map(|quota| &quota.condition)).flat_map(|condition| &condition.0)
+        let of_clauses = self.clauses.iter().flat_map(Clause::conditions).chain(&self.propose_if);
+        of_clauses.chain(self.quotas.iter().map(|quota| &quota.condition)).flat_map(|condition| &condition.0)
     }
 }
 
 /// Checks the bounds that all policies of a tenant share. They limit the work for an event and the size of a row.
 pub fn check_totals(policies: &[&Policy]) -> Result<(), Invalid> {
     let nodes = || policies.iter().flat_map(|policy| policy.nodes());
-    let rules = || policies.iter().flat_map(|policy| &policy.rules);
+    let clauses = || policies.iter().flat_map(|policy| &policy.clauses);
     let sum = |size: fn(&Policy) -> usize| policies.iter().map(|policy| size(policy)).sum::<usize>();
     let searches = nodes().filter(|node| matches!(node, Node::Text((_, Likeness::Contains, _)))).count();
     let lookups = nodes()
         .filter(|node| matches!(node, Node::Text(_) | Node::OneOf(_) | Node::Group(_) | Node::Within(_)));
-    let triggers = || rules().filter_map(|rule| rule.trigger.as_ref());
+    let triggers = || clauses().filter_map(|clause| clause.trigger.as_ref());
     let counts = triggers().map(|trigger| usize::from(trigger.count));
     let hashes = triggers().filter(|trigger| trigger.distinct.is_some()).count();
     let entries = nodes().map(|node| match node {
@@ -290,14 +289,16 @@ pub fn check_totals(policies: &[&Policy]) -> Result<(), Invalid> {
         Node::Within(prefixes) => prefixes.len(),
         _ => 0,
     });
-    let entries = entries.sum::<usize>().saturating_add(sum(|policy| policy.never_block.len()));
+    let entries = entries
+        .sum::<usize>()
+        .saturating_add(sum(|policy| policy.never_block.len().saturating_add(policy.protected.len())));
     let bounds = [
-        (policies.len(), POLICIES_MAX, "a tenant has at most 16 policies"),
-        (rules().count(), RULES_MAX, "a tenant has at most 64 policy rules"),
+        (policies.len(), POLICIES_MAX, "a tenant has at most 20 policies"),
+        (clauses().count(), CLAUSES_MAX, "a tenant has at most 64 clauses"),
         (nodes().count(), 1024, "the conditions of a tenant have at most 1,024 tests and operators"),
         (lookups.count(), 256, "the conditions of a tenant have at most 256 tests of strings and addresses"),
         (searches, 16, "the conditions of a tenant call `contains` at most 16 times"),
-        (hashes, 16, "at most 16 policy rules of a tenant have `distinct`"),
+        (hashes, 16, "at most 16 clauses of a tenant have `distinct`"),
         (entries, 4096, "the lists of a tenant have at most 4,096 entries"),
         (counts.sum(), 400, "the `count`s of a tenant add up to at most 400"),
         (sum(|policy| policy.quotas.len()), 16, "a tenant has at most 16 quotas"),
@@ -313,16 +314,30 @@ pub fn check_totals(policies: &[&Policy]) -> Result<(), Invalid> {
     }
 }
 
-impl PolicyRule {
+impl Clause {
     /// Returns whether the condition holds and the requirement does not.
     #[must_use]
     pub fn matches(&self, facts: &Facts<'_>) -> bool {
         self.condition.holds(facts) && !self.require.as_ref().is_some_and(|require| require.holds(facts))
     }
 
+    /// Returns whether the clause reads the subject's entries.
+    #[must_use]
+    pub fn reads_score(&self) -> bool {
+        self.conditions().any(|condition| condition.reads(&[NumberField::Score, NumberField::Producers]))
+    }
+
+    fn conditions(&self) -> impl Iterator<Item = &Condition> {
+        self.require.iter().chain([&self.condition])
+    }
+
     fn check(&self) -> Result<(), &'static str> {
         demand(is_short_name(self.name.as_str()), NAME_RULE)?;
-        self.require.iter().chain([&self.condition]).try_for_each(Condition::check)?;
+        self.conditions().try_for_each(if self.action.is_filter() {
+            check_stateless
+        } else {
+            Condition::check
+        })?;
         demand(text_is_clean(&self.message, 0, VALUE_BYTES_MAX), "a message has at most 256 visible bytes")?;
         demand(self.message.is_empty() || self.action == Action::Deny, "only `deny` has a `message`")?;
         let Some(Trigger { count, distinct, within_ms, for_ms }) = &self.trigger else {
@@ -344,7 +359,7 @@ impl PolicyRule {
 
 impl Quota {
     fn check(&self) -> Result<(), &'static str> {
-        self.condition.check()?;
+        check_stateless(&self.condition)?;
         let is_set = self.events.is_some() || self.bytes.is_some() || self.priority.is_some();
         demand(is_set, "a quota needs `events`, `bytes` or `priority`")?;
         for rate in self.events.iter().chain(&self.bytes) {

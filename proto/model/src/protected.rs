@@ -1,6 +1,6 @@
 //! The subjects that no rule may deny or quarantine.
 //!
-//! Protection covers every validator, the subjects listed in the genesis, very wide prefixes and
+//! Protection covers every validator, the subjects that a policy lists as `protected`, very wide prefixes and
 //! special-purpose addresses. An address or prefix that overlaps a listed or special-purpose range is also
 //! protected.
 //!
@@ -8,8 +8,6 @@
 //! and 6to4 (`2002::/16`). A prefix inside one embedding is compared in all four, so a different notation
 //! cannot evade the protection. A 6to4 prefix longer than /48 counts as the single IPv4 address that it
 //! belongs to.
-
-use cybermesh_proto::genesis;
 
 use crate::subject::{Kind, Net, Subject};
 
@@ -62,13 +60,11 @@ pub struct Protected {
 }
 
 impl Protected {
-    /// Combines the genesis entries with the addresses that every chain protects.
-    ///
-    /// An entry that is invalid for its kind protects a subject with exactly that text.
+    /// Combines a list with the addresses that every chain protects.
     #[must_use]
-    pub fn new(entries: &[genesis::Protected]) -> Self {
+    pub fn new(listed: impl IntoIterator<Item = Subject>) -> Self {
         let always = ALWAYS.iter().filter_map(|text| Subject::parse("cidr", text));
-        Self::of(entries.iter().map(read).chain(always).collect())
+        Self::of(listed.into_iter().chain(always).collect())
     }
 
     /// Indexes a list of subjects.
@@ -131,11 +127,6 @@ impl Embedding {
     }
 }
 
-fn read(entry: &genesis::Protected) -> Subject {
-    Subject::parse(entry.kind.as_str(), entry.value.as_str())
-        .unwrap_or_else(|| Subject { kind: entry.kind.clone(), value: entry.value.clone() })
-}
-
 fn ipv4(net: Net) -> Option<Net4> {
     EMBEDDINGS.iter().find_map(|embedding| embedding.ipv4(net))
 }
@@ -151,4 +142,13 @@ pub fn is_wider(subject: &Subject, ipv4_length: u8, ipv6_length: u8) -> bool {
     let is_wide =
         |net: Net| net.length < ipv6_length || ipv4(net).is_some_and(|ipv4| ipv4.length < ipv4_length);
     subject.kind() == Kind::Cidr && subject.net().is_some_and(is_wide)
+}
+
+/// Returns the /48 around an IPv6 subject. Behind NAT64, all of IPv4 lies in one /48, so these addresses have none.
+pub fn site_of(subject: &Subject) -> Option<Subject> {
+    let net = subject.net()?;
+    if EMBEDDINGS.iter().any(|embedding| embedding.length == 96 && embedding.ipv4(net).is_some()) {
+        return None;
+    }
+    Subject::of(Net::new(net.bits, net.length.min(48)))
 }

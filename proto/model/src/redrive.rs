@@ -15,7 +15,11 @@ pub fn is_rejection(outcome: u16) -> bool {
     Code::from_number(outcome).is_some_and(|code| {
         let effective = matches!(
             code,
-            Code::EventApplied | Code::EventAppliedLate | Code::EventSeqUsed | Code::AgentApplied
+            Code::EventApplied
+                | Code::EventAppliedLate
+                | Code::VerdictRecorded
+                | Code::EventSeqUsed
+                | Code::AgentApplied
         );
         code.class() == Class::Final && !effective
     })

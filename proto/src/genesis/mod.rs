@@ -7,6 +7,6 @@ mod topics;
 mod trusted;
 
 pub use content::{AdministratorSet, Genesis, Limits, Protected};
-pub use registry::{Reach, RegisteredKey, Role, STANDING_MAX};
+pub use registry::{Groups, Reach, RegisteredKey, Role, STANDING_MAX};
 pub use topics::{COMMITS, EPOCHS, TOPICS, TopicPartitions};
 pub use trusted::TrustedGenesis;

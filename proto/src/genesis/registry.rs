@@ -5,9 +5,9 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use crate::event::Demand;
 use crate::event_type::{AGENT_ENFORCED, AGENT_ENROL, is_covered, is_type_pattern};
 use crate::keys::KeyList;
-use crate::limits::{EVENT_TEXT_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
+use crate::limits::{EVENT_TEXT_MAX, GROUPS_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
 use crate::refusal::ensure;
-use crate::scope::is_tenant;
+use crate::scope::{is_short_name, is_tenant};
 use crate::wire::{List, Text};
 use crate::{Code, Refusal, numbered};
 
@@ -31,15 +31,16 @@ impl Role {
     }
 }
 
-/// The two rights of a key over rules. The encoding is the sum of 1 for `denies_alone` and 2 for `all_tenants`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, serde::Serialize, serde::Deserialize)]
-#[serde(try_from = "u8", into = "u8")]
-pub struct Reach {
-    /// The key's findings can create a rule without corroboration.
-    pub denies_alone: bool,
-    /// The key may request and lift the rules of other tenants, and rules for all tenants.
-    pub all_tenants: bool,
+numbered! {
+    /// The tenants whose rules a key may request and lift.
+    Reach {
+        OwnTenant = 0 "for its own tenant",
+        AllTenants = 1 "for any tenant, and for all tenants",
+    }
 }
+
+/// The groups of a key, ascending.
+pub type Groups = List<Text<NAME_BYTES_MAX>, GROUPS_MAX>;
 
 /// A key in the initial registry.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -60,6 +61,8 @@ pub struct RegisteredKey {
     pub standing_bp: u16,
     /// The key's authority over rules.
     pub reach: Reach,
+    /// The groups by which policies know the key.
+    pub groups: Groups,
 }
 
 /// The full weight, in basis points.
@@ -85,6 +88,11 @@ impl RegisteredKey {
         ensure(ascending, Code::GenesisRegistry, || {
             "the event types of a key are not strictly ascending".into()
         })?;
+        let has_valid_groups = self.groups.is_sorted_by(|a, b| a < b)
+            && self.groups.iter().all(|group| is_short_name(group.as_str()));
+        ensure(has_valid_groups, Code::GenesisRegistry, || {
+            "the groups of a key are invalid, or not strictly ascending".into()
+        })?;
         let possible = self.standing_bp <= STANDING_MAX;
         ensure(possible, Code::GenesisRegistry, || {
             "the standing of a key exceeds 10,000 basis points".into()
@@ -94,19 +102,10 @@ impl RegisteredKey {
     }
 }
 
-impl From<Reach> for u8 {
-    fn from(reach: Reach) -> Self {
-        Self::from(reach.denies_alone) | (Self::from(reach.all_tenants) << 1)
-    }
-}
-
-impl TryFrom<u8> for Reach {
-    type Error = &'static str;
-
-    fn try_from(number: u8) -> Result<Self, Self::Error> {
-        match number {
-            0..=3 => Ok(Self { denies_alone: number & 1 != 0, all_tenants: number & 2 != 0 }),
-            _ => Err("unknown reach"),
-        }
+impl Reach {
+    /// Converts the field `all_tenants` of a transaction.
+    #[must_use]
+    pub const fn of(all_tenants: bool) -> Self {
+        if all_tenants { Self::AllTenants } else { Self::OwnTenant }
     }
 }

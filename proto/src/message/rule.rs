@@ -1,5 +1,6 @@
-//! The payload of an event that asks for a rule.
+//! The payload of an event that asks for a rule, and the sentences that clients make of a rule's record.
 
+use super::pb::control::v1::{RuleCause, RuleEnding, RuleRecord};
 use super::pb::event::v1::{RuleAction, RuleRequest};
 use super::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
 use crate::limits::{RULE_REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
@@ -26,6 +27,60 @@ pub fn rule_request(bytes: &[u8], lift: bool) -> Result<RuleRequest, Refusal> {
     field(text_is_clean(&request.reason, 1, VALUE_BYTES_MAX), "reason")?;
     let action = RuleAction::try_from(request.action);
     field(action.is_ok_and(|action| (action == RuleAction::Unspecified) != lift), "action")?;
-    field(matches!(request.proposal.len(), 0 | 32), "proposal")?;
+    field(matches!(request.pending.len(), 0 | 32), "pending")?;
     Ok(request)
+}
+
+impl RuleCause {
+    /// Describes the offence without its policy, such as `clause brute-force: 5 events in 41 s, offence 1`.
+    #[must_use]
+    pub fn describe_offence(&self) -> String {
+        let Self { clause, count, offence, score_bp, producers, .. } = self;
+        let seconds = self.span_ms.div_ceil(1000);
+        let counted = match count {
+            1 => "1 event".into(),
+            _ if self.distinct => format!("{count} distinct values in {seconds} s"),
+            _ => format!("{count} events in {seconds} s"),
+        };
+        let score = match producers {
+            0 => String::new(),
+            1 => format!(" at a score of {} % by 1 producer", score_bp / 100),
+            _ => format!(" at a score of {} % by {producers} producers", score_bp / 100),
+        };
+        format!("clause {clause}: {counted}{score}, offence {offence}")
+    }
+
+    /// Describes the offence with its policy.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let migrated = if self.migrated { "after a migration, " } else { "" };
+        format!("{migrated}policy {} revision {}, {}", self.policy, self.revision, self.describe_offence())
+    }
+}
+
+impl RuleEnding {
+    /// Describes why a rule has ended, unless an operator's own words say so.
+    #[must_use]
+    pub const fn describe(self) -> Option<&'static str> {
+        match self {
+            Self::Unspecified | Self::Lifted => None,
+            Self::Expired => Some("its time is over"),
+            Self::Refuted => Some("a verdict has refuted its event"),
+            Self::Spared => Some("protected or never_block lists the subject"),
+            Self::StolenKey => Some("a key behind it was revoked as stolen"),
+            Self::ClauseGone => Some("its clause is no longer in force"),
+        }
+    }
+}
+
+impl RuleRecord {
+    /// Describes why the rule was made, or why it has ended.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        match (self.ending().describe(), &self.cause) {
+            (Some(ending), _) => ending.into(),
+            (None, Some(cause)) if self.reason.is_empty() => cause.describe(),
+            (None, _) => self.reason.clone(),
+        }
+    }
 }

@@ -137,13 +137,12 @@ impl Version {
     }
 
     /// Returns the value of a row. The tree knows which rows exist, so an absent row costs no read.
-    fn value(&self, key: &[u8], read: impl FnOnce(Digest) -> Value) -> Result<Option<Vec<u8>>, ViewError> {
+    fn value(&self, key: &[u8], hash: Digest) -> Result<Option<Vec<u8>>, ViewError> {
         let subtree = subtree_of(key).unwrap_or_default();
-        let hash = key_hash(key);
         if self.tree.value_hash(subtree, &hash).is_none() {
             return Ok(None);
         }
-        read(hash)?.map(Some).ok_or_else(|| ViewError::differs(subtree))
+        self.rows.read(key, &hash)?.map(Some).ok_or_else(|| ViewError::differs(subtree))
     }
 }
 
@@ -189,7 +188,7 @@ impl Rows {
 
 impl View for Version {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.value(key, |hash| self.rows.read(key, &hash))
+        self.value(key, key_hash(key))
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
@@ -334,14 +333,14 @@ impl View for StateReader {
 impl View for StateStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         self.reader.db.check_not_poisoned()?;
-        self.newest.value(key, |hash| {
-            if let Some(value) = self.reader.cache().get(hash) {
-                return Ok(Some(value));
-            }
-            let value = self.newest.rows.read(key, &hash)?;
-            value.iter().for_each(|value| self.reader.cache().insert(hash, value.clone()));
-            Ok(value)
-        })
+        // The cache comes first, because a path through a large tree misses the processor's cache at each level.
+        let hash = key_hash(key);
+        if let Some(value) = self.reader.cache().get(hash) {
+            return Ok(Some(value));
+        }
+        let value = self.newest.value(key, hash)?;
+        value.iter().for_each(|value| self.reader.cache().insert(hash, value.clone()));
+        Ok(value)
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {

@@ -22,7 +22,7 @@ BATCH, EVENTS = 500, 8
 WORDS = ["", "a", "ab", "abc", "b", "bc", "A", "ip", "cidr", "user", "it's", 'a"b', "a\\b", "\\", " a", "é", "aé", "😀", "a#: b"]
 TEXTS = [f"event.{name}" for name in ("type", "tenant", "title", "resource", "device_id", "content_type")] + ["producer.name"]
 NUMBERS = [f"event.{name}" for name in ("schema_version", "severity_id", "confidence_bp", "layer", "clearance", "tlp")]
-NUMBERS += ["producer.standing"]
+NUMBERS += ["producer.standing", "producer.conduct", "subject.score", "subject.producers"]
 LABELS, RESERVED_LABELS = ["user", "service", "a_1"], ["in", "true", "for"]
 GROUPS = ["a", "ab", "data.processor", "x-1"]
 ADDRESSES = ["10.0.0.0", "10.1.2.3", "10.255.255.255", "11.0.0.0", "203.0.113.7", "2001:db8::1", "::1"]
@@ -37,6 +37,7 @@ def event(rng: random.Random) -> dict:
     inputs["event.encrypted"] = rng.random() < 0.5
     inputs["event.labels"] = {name: rng.choice(WORDS[1:]) for name in rng.sample(LABELS + RESERVED_LABELS, rng.randrange(7))}
     inputs["subject"] = dict(zip(("kind", "value"), rng.choices(subjects, [4, 2, 1, 1])[0]))
+    inputs["subject"] |= {name: inputs.pop(f"subject.{name}") for name in ("score", "producers")}
     inputs["producer.groups"] = sorted(rng.sample(GROUPS, rng.randrange(4)))
     return inputs
 

@@ -68,9 +68,8 @@ export const tests = {
     const tables = cardOf(tab, 'Why').locator('table');
     assert.deepEqual(await cells(tables.first(), 'Finding'), [TYPE, TYPE]);
     assert.deepEqual(await cells(tables.nth(1), 'Finding'), ['A later finding']);
-    await tab.shows(/deny for tenant acme until .* UTC/, /renewed at most until about .* UTC/);
-    const [standing, expected] = await Promise.all(['standing', 'expected'].map((kind) => tab.page.locator(`.band.${kind}`).boundingBox()));
-    assert.ok(standing.width > 10 && Math.abs(standing.x + standing.width - expected.x) < 2);
+    await tab.shows(/deny for tenant acme until .* UTC/);
+    assert.ok((await tab.page.locator('.band.standing').boundingBox()).width > 10);
     assert.deepEqual(await cells(cardOf(tab, 'History'), 'Change'), ['made']);
   },
 
@@ -78,17 +77,19 @@ export const tests = {
     const cluster = await ownCluster(t, '--operator');
     writeFileSync(join(cluster.folder, 'ssh.yaml'), POLICY);
     await cluster.ask('policy', 'add', 'ssh.yaml', ...KEYS);
-    const { id } = await cluster.send({ entity_kind: 'process', entity_value: HOSTILE, labels: { service: 'ssh' } });
+    await cluster.send({ entity_kind: 'process', entity_value: HOSTILE, labels: { service: 'ssh' } });
     const route = `/subject/process/${encodeURIComponent(HOSTILE)}`;
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await tab.visitUntil('/', /Waiting for approval/);
     await runCopied(cluster, tab, 'rule approve');
     await tab.visitUntil(route, /is blocked for tenant acme until/);
     assert.doesNotMatch(await tab.text(), /Waiting for approval/);
-    await runCopied(cluster, tab, 'rule lift');
+    await runCopied(cluster, tab, 'rule lift --action');
     await tab.visitUntil(route, /is not blocked/);
     assert.deepEqual(await cells(cardOf(tab, 'History'), 'Change'), ['lifted', 'made', 'approved', 'proposed']);
     assert.equal(await tab.page.locator('.band.past').count(), 1);
+    // The lift has cleared the score, so only a new finding can be refuted.
+    const { id } = await cluster.send({ entity_kind: 'process', entity_value: HOSTILE });
     await tab.visit(`/event/${id}`);
     await runCopied(cluster, tab, 'false-positive');
     await tab.visitUntil(`/event/${id}`, /This event does not count in the score of 0 %/);
@@ -98,7 +99,20 @@ export const tests = {
       await tab.visitUntil(`/subject/process/${encodeURIComponent(entity_value)}`, /unsafe in a shell/);
       assert.equal(await tab.page.locator('.command', { hasText: 'rule approve' }).count(), 0);
     }
-    await expectAccessible(tab, 'subject with a proposal');
+    await expectAccessible(tab, 'subject with a pending rule');
+  },
+
+  async 'each copied command for a false positive ends the block'(t) {
+    const cluster = await ownCluster(t, '--operator');
+    writeFileSync(join(cluster.folder, 'ssh.yaml'), POLICY.replace('propose', 'block'));
+    await cluster.ask('policy', 'add', 'ssh.yaml', ...KEYS);
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    for (const [entity_value, command] of [[ATTACKER, 'rule lift --false-positive'], [DENIED, 'event judge']]) {
+      await cluster.send({ entity_value, labels: { service: 'ssh' } });
+      await tab.visitUntil(`/subject/ip/${entity_value}`, /is blocked for tenant acme until/);
+      await runCopied(cluster, tab, command);
+      await tab.visitUntil(`/subject/ip/${entity_value}`, /is not blocked/);
+    }
   },
 
   async 'a subject with scores in two tenants opens with the highest, and no request is refused'(t) {

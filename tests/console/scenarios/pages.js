@@ -75,20 +75,19 @@ export const tests = {
     assert.deepEqual(await tab.page.locator('h1 code').allInnerTexts(), [TYPE, `ip ${ATTACKER}`]);
   },
 
-  async 'the score has a forecast, two thresholds and weights, and folds the findings that do not count'() {
+  async 'the score has a forecast and weights, and keeps the strongest finding of each producer'() {
     const { cluster } = await shared();
-    for (const confidence_bp of [9000, 3000]) await cluster.send({ entity_value: '192.0.2.45', confidence_bp });
+    for (const confidence_bp of [9000, 3000]) await cluster.send({ entity_value: '192.0.2.45', confidence_bp, title: `Confidence ${confidence_bp}` });
+    await cluster.send({ entity_value: '192.0.2.45', severity_id: 2, title: 'A weak finding' }, 'edge-2');
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await tab.visit(`/subject/ip/${ATTACKER}`);
-    assert.match(await tab.heading(), /^ip 203\.0\.113\.66 is blocked for (everybody|tenant acme) while its score stays high\.$/);
-    await tab.shows(/The score is [\d.]+\s?%\. If no event arrives, it falls below [\d.]+\s?% at .*\d\d:\d\d/);
+    assert.match(await tab.heading(), /^ip 203\.0\.113\.66 is blocked for tenant acme until .* UTC\.$/);
+    await tab.shows(/The score is [\d.]+\s?%, and 2 producers count\. The weight of a finding halves every/);
     assert.match(await tab.page.locator('.chart .curve.dashed').getAttribute('d'), /^M[\d.]+ .*L(99\.\d+|100) /);
-    assert.equal(await tab.page.locator('.chart .threshold').count(), 2);
     assert.match(await tab.page.locator('td[data-label="Weight now"]').first().innerText(), /^[1-9][\d.]*\s?%$/);
     await tab.visit('/subject/ip/192.0.2.45');
-    assert.ok(!(await tab.text()).includes('has a stronger finding'));
-    await tab.page.getByText('1 finding not counted').click();
-    await tab.shows('not counted: edge-1 has a stronger finding');
+    await tab.shows('1 producer counts.', 'too weak for its producer to count');
+    assert.deepEqual(await tab.page.locator('td[data-label=Finding]').allInnerTexts(), ['Confidence 9000', 'A weak finding']);
   },
 
   async 'the conclusion names every tenant that blocks a subject, and a tenant proves only its own rules'(t) {
@@ -112,15 +111,16 @@ export const tests = {
     const cluster = await ownCluster(t);
     writeFileSync(join(cluster.folder, 'ssh.yaml'), POLICY);
     await cluster.ask('policy', 'add', 'ssh.yaml', '--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key');
-    const fired = await cluster.send({ entity_value: DENIED, labels: { service: 'ssh' } });
+    const fired = await cluster.send({ entity_value: DENIED, title: MARKUP, labels: { service: 'ssh' } });
     const denied = await cluster.send({ entity_value: DENIED, labels: { service: 'crm' } }, 'edge-1', 'policy.denied');
-    const cause = 'policy acme/ssh revision 1, rule guessing: 1 event, offence 1';
+    const cause = 'policy acme/ssh revision 1, clause guessing: 1 event, offence 1';
     const tab = await openConsole(cluster.origin, cluster.genesis);
     for (const [route, text] of [
       ['/rules', cause],
+      ['/rules', `Title of its event, reported by the node: ${MARKUP}`],
       [`/subject/ip/${DENIED}`, `The cause is ${cause}.`],
       [`/event/${fired.id}`, `The cause is ${cause}.`],
-      [`/event/${denied.id}`, 'Denied by policy acme/ssh revision 1, rule pii: No <b>personal</b> data'],
+      [`/event/${denied.id}`, 'Denied by policy acme/ssh revision 1, clause pii: No <b>personal</b> data'],
     ]) {
       await tab.visit(route);
       await tab.shows(text);

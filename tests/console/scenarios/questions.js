@@ -152,9 +152,9 @@ export const tests = {
     assert.ok(!nameless.includes('edge-1'), nameless);
   },
 
-  async 'a false positive lowers the conduct of its detector, and a silent detector comes first'() {
+  async 'one false positive leaves the conduct of its detector at 100 %, and a silent detector comes first'() {
     const { tab } = await open('/detectors');
-    assert.match(await cell(tab, 'edge-2', 'Conduct'), /^\d\d(\.\d)? %$/);
+    assert.match(await cell(tab, 'edge-2', 'Conduct'), /^100 %$/);
     assert.equal(await cell(tab, 'edge-2', 'State'), 'active');
     assert.match(await rows(tab).first().innerText(), /silent/);
     await tab.visit('/detectors?since=2020-01-01&until=2020-01-02');
@@ -196,7 +196,7 @@ export const tests = {
     assert.equal(await cell(tab, 'probing', 'Matches of this revision'), '3');
     const [, ...words] = (await tab.page.locator('.command code', { hasText: PROBER }).innerText()).split(' ');
     await cluster.ask(...words);
-    await tab.visitUntil('/policies', /The shadow has no open proposal/);
+    await tab.visitUntil('/policies', /The shadow has no pending rule/);
     await tab.visit('/rules');
     await tab.shows(PROBER);
   },

@@ -19,8 +19,7 @@ REPUTATION = Message(
     Field(1, "subject", MESSAGE, SUBJECT),
     Field(2, "score_bp", UINT32),
     Field(3, "at_ms", UINT64),
-    Field(4, "corroboration", UINT32),
-    Field(5, "contributions", UINT32),
+    Field(4, "producers", UINT32),
     Field(6, "half_life_ms", UINT64),
     Field(7, "fading_bp", BYTES),
     Field(8, "scope", STRING),
@@ -63,6 +62,7 @@ def state(setup: Setup) -> str:
     """`state_kv` has the proven rules and the published scores at three heights. A later archive has only the changes."""
     cluster, postgres = setup.cluster, setup.postgres
     strong = {"entity_value": "203.0.113.7", "severity_id": 6, "confidence_bp": 10000}
+    cluster.cli("policy", "add", "score", *cluster.administrators, cwd=cluster.home)
     cluster.load(20)
     rule(cluster, "deny", "203.0.113.1")
     # The nodes prove only recent heights, so the scenario reads each list at once.

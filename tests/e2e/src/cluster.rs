@@ -14,7 +14,6 @@ use cybermesh_fixtures::rng::Rng;
 use cybermesh_ingest::kafka::Connection;
 use cybermesh_proto::Code;
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::genesis::Reach;
 use cybermesh_server::home::{ClusterPlan, NodePlan, ProducerPlan, open_keys};
 use cybermesh_service::SetupError;
 pub use cybermesh_support::TIMEOUT;
@@ -115,7 +114,6 @@ impl TestCluster {
         let folder = TempDir::new()?;
         let producer = |number| ProducerPlan {
             demand: Demand::Ed25519,
-            reach: Reach::default(),
             ..ProducerPlan::detector(&format!("det-{number}"), TENANT)
         };
         let mut plan_of_cluster = ClusterPlan {

@@ -7,7 +7,7 @@ use cybermesh::local::LocalCluster;
 use cybermesh_ingest::kafka::{Connection, Polled, Reader, TopicPartition, VerifyingConsumer, outcome};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::Fast;
-use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{Code, Height, ItemId};
 use cybermesh_verify::{CheckedRecord, RecordStatus, Topics};
@@ -40,7 +40,7 @@ pub(crate) struct ControlObserver {
     /// Dead letters of the sources.
     pub(crate) dead_letters: Vec<Record>,
     /// The records of `control.policy.v1` with their heights, in the order of each partition.
-    pub(crate) rules: Vec<(Height, PolicyRule)>,
+    pub(crate) rules: Vec<(Height, RuleRecord)>,
     /// The number of dropped records. With `None`, any dropped record fails the scenario.
     pub(crate) dropped: Option<u64>,
 }
@@ -113,7 +113,7 @@ impl ControlObserver {
             self.newest = self.newest.max(read.height);
             match topic.as_str() {
                 "control.events.v1" => self.event(&read.value, read.height)?,
-                "control.policy.v1" => self.rules.push((read.height, policy_rule(&read.value)?)),
+                "control.policy.v1" => self.rules.push((read.height, rule_record(&read.value)?)),
                 _ => {}
             }
         }
@@ -198,8 +198,8 @@ impl ControlObserver {
     }
 }
 
-fn policy_rule(record: &[u8]) -> Result<PolicyRule, TestError> {
+fn rule_record(record: &[u8]) -> Result<RuleRecord, TestError> {
     let leaf = record_from_bytes(record).ok().and_then(|record| record.leaf);
-    let rule = leaf.and_then(|leaf| PolicyRule::decode(leaf.value.as_slice()).ok());
+    let rule = leaf.and_then(|leaf| RuleRecord::decode(leaf.value.as_slice()).ok());
     rule.ok_or_else(|| TestError::Violation("a proven rule is not readable".into()))
 }

@@ -167,6 +167,13 @@ pub(crate) async fn govern(cluster: &TestCluster, change: &[&str]) -> Result<(),
     ensure(result.contains(Code::GovernanceApplied.name()), || format!("a change was not applied: {result}"))
 }
 
+/// Runs a `cybermesh` command that two administrators sign.
+pub(crate) async fn administer(cluster: &TestCluster, words: &[&str]) -> Result<(), TestError> {
+    let keys = cluster.local.administrators.iter().take(2).filter_map(|key| key.to_str());
+    let words = Vec::from_iter(words.iter().copied().chain(keys.flat_map(|key| ["--key", key])));
+    run_cli(cluster, &words).await.map(drop)
+}
+
 pub(crate) fn path(cluster: &TestCluster, name: &str) -> String {
     cluster.local.folder.join(name).display().to_string()
 }

@@ -2,7 +2,7 @@
 //!
 //! **Limits**: this module plays `apt` and `systemctl`, so neither a package nor a unit takes part.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -34,6 +34,20 @@ pub(crate) struct Release {
 impl Release {
     pub(crate) fn of(program: &Path, protocol_max: u32) -> Self {
         Self { program: program.to_owned(), protocol_max, options: "" }
+    }
+
+    /// Writes a copy of the program in which one text replaces another of the same length.
+    pub(crate) fn patched(&self, copy: &Path, (old, new): (&str, &str)) -> Result<Self, TestError> {
+        let mut sed = std::process::Command::new("sed");
+        sed.env("LC_ALL", "C").arg(format!("s,{old},{new},g")).arg(&self.program);
+        let is_written = sed.stdout(File::create(copy)?).status()?.success();
+        // An open file cannot be executed.
+        drop(sed);
+        let is_equal =
+            std::process::Command::new("cmp").arg("-s").args([copy, &self.program]).status()?.success();
+        ensure(is_written && !is_equal, || format!("the text {old} cannot be replaced in the program"))?;
+        fs::set_permissions(copy, fs::metadata(&self.program)?.permissions())?;
+        Ok(Self::of(copy, self.protocol_max))
     }
 
     /// Replaces the program of a node, from its next start on.

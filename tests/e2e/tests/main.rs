@@ -16,12 +16,12 @@ use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::kit_kills::{self, Kit};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
-    alerts, bridge_setups, broker_outage, bus_cost, bus_rate, censoring_validator, clock_skew, commits_only,
-    connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full, gateway_kills,
-    go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, latency, leader_kills,
-    long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas, removal,
-    retention, retired_keys, rolling_upgrade, scrub, steady_load, stream_failover, stream_fanout, takeover,
-    throttled, tokens, topic_changes, wrong_password,
+    alerts, all_halt, bridge_setups, broker_outage, bus_cost, bus_rate, censoring_validator, clock_skew,
+    commits_only, connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full,
+    gateway_kills, go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, latency,
+    leader_kills, long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas,
+    removal, retention, retired_keys, rolling_upgrade, scrub, steady_load, stream_failover, stream_fanout,
+    takeover, throttled, tokens, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError};
 use cybermesh_support::size;
@@ -160,6 +160,7 @@ fn upgrades() -> Vec<Trial> {
     let mut trials = vec![scenario(&[Kafka, Debug, Timed], "rolling-upgrade", async |plan| {
         rolling_upgrade::run(&plan, slack()).await
     })];
+    trials.push(scenario(&[Cluster, Debug], "all-halt", async |plan| all_halt::run(&plan).await));
     for (suffix, difference) in [("", Difference::Common), ("-rare", Difference::Rare)] {
         for nodes in 1..=3 {
             trials.push(scenario(

@@ -25,7 +25,7 @@ use crate::keys::{KeyPair, SignScheme};
 
 /// The network name of all runs.
 pub const NETWORK: &str = "simulator";
-/// Four producers of two tenants exercise fair queuing, corroboration and quotas.
+/// Four producers of two tenants exercise fair queuing, scores and quotas.
 pub const PRODUCERS: usize = 4;
 /// Six agents give two of each behaviour.
 pub const AGENTS: usize = 6;
@@ -70,7 +70,8 @@ impl Account {
             types: List::new(vec![Text::new(types).expect("short")]).expect("one"),
             demand: Demand::Ed25519,
             standing_bp: 3_000,
-            reach: Reach::default(),
+            reach: Reach::OwnTenant,
+            groups: List::default(),
         }
     }
 

@@ -1,9 +1,9 @@
-"""The canonical CBOR subset of consensus messages.
+"""The canonical CBOR subset of consensus messages and rows.
 
-`decode` accepts exactly the output of `encode`: integers from 0 to 2^64 - 1, byte strings, text, arrays and null.
-Every length and number is in its shortest form.
+`decode` accepts exactly the output of `encode`: integers from 0 to 2^64 - 1, byte strings, text, arrays, booleans
+and null. Every length and number is in its shortest form.
 
-The decoder refuses all other input as `wire.malformed`: negative numbers, maps, tags, floats, booleans, indefinite
+The decoder refuses all other input as `wire.malformed`: negative numbers, maps, tags, floats, indefinite
 lengths, non-minimal numbers, invalid UTF-8, truncated input, trailing bytes and nesting deeper than 16.
 """
 
@@ -13,14 +13,15 @@ from .refusal import Refusal
 DEPTH_MAX = 16
 
 UINT, BYTES, TEXT, ARRAY = 0, 2, 3, 4
-NULL = 0xF6
+FALSE, TRUE, NULL = 0xF4, 0xF5, 0xF6
+SIMPLE = {FALSE: False, TRUE: True, NULL: None}
 
 # Maps the additional information of a head to the argument's width and its smallest canonical value.
 WIDTHS = {24: (1, 24), 25: (2, 1 << 8), 26: (4, 1 << 16), 27: (8, 1 << 32)}
 
 
 def encode(value) -> bytes:
-    """The canonical bytes of a value made of int, bytes, str, list, tuple and None."""
+    """The canonical bytes of a value made of int, bool, bytes, str, list, tuple and None."""
     out = bytearray()
     _write(value, out)
     return bytes(out)
@@ -46,7 +47,9 @@ def _write(value, out: bytearray) -> None:
         out += _head(ARRAY, len(value))
         for element in value:
             _write(element, out)
-    elif isinstance(value, int) and not isinstance(value, bool):
+    elif isinstance(value, bool):
+        out.append(TRUE if value else FALSE)
+    elif isinstance(value, int):
         out += _head(UINT, value)
     else:
         raise TypeError(f"no canonical encoding of a {type(value).__name__}")
@@ -66,8 +69,8 @@ def _head(major: int, number: int) -> bytes:
 def _read(data: bytes, at: int, depth: int):
     if at >= len(data):
         raise _malformed("truncated")
-    if data[at] == NULL:
-        return None, at + 1
+    if data[at] in SIMPLE:
+        return SIMPLE[data[at]], at + 1
     major, number, at = _read_head(data, at)
     if major == UINT:
         return number, at

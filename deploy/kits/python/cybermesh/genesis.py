@@ -6,7 +6,7 @@
 """
 
 from . import hashes, trees
-from .access import FirstPrincipal, is_tenant
+from .access import FirstPrincipal, is_short_name, is_tenant
 from .certificates import Committee
 from .consensus import Decision, ValidatorSet
 from .event_rules import is_type_pattern, kind_is_valid
@@ -21,6 +21,7 @@ from .limits import (
     GENESIS_KEYS_MAX,
     GENESIS_PRINCIPALS_MAX,
     GOVERNANCE_BYTES_MAX,
+    GROUPS_MAX,
     KEY_TYPES_MAX,
     KIB,
     NAME_BYTES_MAX,
@@ -51,8 +52,7 @@ from .schema import (
 
 ROLE_PRODUCER, ROLE_SERVICE, ROLE_AGENT = 1, 2, 3
 DEMAND_ALL_KEYS, DEMAND_ED25519 = 1, 2
-# The reach of a key is the sum of its rights.
-DENIES_ALONE, REQUESTS_FOR_ALL_TENANTS = 1, 2
+REACH_OWN_TENANT, REACH_ALL_TENANTS = 0, 1
 
 # The required fields of an event take about 250 bytes, so a lower limit leaves little space for a payload.
 EVENT_BYTES_MIN = 1024
@@ -138,7 +138,7 @@ class TopicPartitions(Record):
 
 
 class Protected(Record):
-    """A subject that no rule may ever deny."""
+    """A subject of the first revision of the policy `*/protected`."""
 
     FIELDS = {"kind": Text(32), "value": Text(VALUE_BYTES_MAX)}
 
@@ -154,7 +154,8 @@ class RegisteredKey(Record):
         "types": ListOf(Text(EVENT_TEXT_MAX), KEY_TYPES_MAX),
         "demand": Choice(DEMAND_ALL_KEYS, DEMAND_ED25519),
         "standing_bp": U16,
-        "reach": Choice(*range(DENIES_ALONE + REQUESTS_FOR_ALL_TENANTS + 1)),
+        "reach": Choice(REACH_OWN_TENANT, REACH_ALL_TENANTS),
+        "groups": ListOf(Text(NAME_BYTES_MAX), GROUPS_MAX),
     }
 
     def check(self) -> None:
@@ -165,6 +166,8 @@ class RegisteredKey(Record):
         ensure(all(map(is_type_pattern, self.types)), code, "an invalid event type pattern")
         ensure(ascending(self.types), code, "event types are not strictly ascending")
         ensure(not producer or bool(self.types), code, "a producer without event types")
+        ensure(all(map(is_short_name, self.groups)), code, "an invalid name of a group")
+        ensure(ascending(self.groups), code, "groups are not strictly ascending")
         ensure(self.standing_bp <= STANDING_MAX, code, "a standing above 10,000 basis points")
         exempt = producer and self.demand == DEMAND_ED25519
         hybrid = exempt or self.key_list.has_post_quantum()

@@ -144,7 +144,6 @@ REGISTER_KEY = Message(
     Field(5, "types", STRING, repeated=True),
     Field(6, "ed25519_only", BOOL),
     Field(7, "standing_bp", UINT32),
-    Field(8, "denies_alone", BOOL),
     Field(9, "all_tenants", BOOL),
     Field(10, "groups", STRING, repeated=True),
 )
@@ -155,7 +154,6 @@ AMEND_KEY = Message(
     Field(2, "types", STRING, repeated=True),
     Field(3, "ed25519_only", BOOL),
     Field(4, "standing_bp", UINT32),
-    Field(5, "denies_alone", BOOL),
     Field(6, "all_tenants", BOOL),
     Field(7, "groups", STRING, repeated=True),
 )
@@ -177,7 +175,7 @@ RENEW_KEY = Message(
     Field(3, "overlap_heights", UINT64),
 )
 
-REVOKE_KEY = Message("RevokeKey", Field(1, "kid", BYTES))
+REVOKE_KEY = Message("RevokeKey", Field(1, "kid", BYTES), Field(2, "stolen", BOOL))
 
 CHANGE_VALIDATORS = Message(
     "ChangeValidators",
@@ -337,8 +335,23 @@ CONTROL_RECORD = Message(
 
 SUBJECT = Message("Subject", Field(1, "kind", STRING), Field(2, "value", STRING))
 
-POLICY_RULE = Message(
-    "PolicyRule",
+RULE_CAUSE = Message(
+    "RuleCause",
+    Field(1, "policy", STRING),
+    Field(2, "revision", UINT64),
+    Field(3, "clause", STRING),
+    Field(4, "count", UINT32),
+    Field(5, "offence", UINT32),
+    Field(6, "distinct", BOOL),
+    Field(7, "span_ms", UINT64),
+    Field(8, "score_bp", UINT32),
+    Field(9, "producers", UINT32),
+    Field(10, "migrated", BOOL),
+    Field(11, "keys", BYTES, repeated=True),
+)
+
+RULE_RECORD = Message(
+    "RuleRecord",
     Field(1, "subject", MESSAGE, SUBJECT),
     Field(2, "action", ENUM),
     Field(3, "scope", STRING),
@@ -352,6 +365,8 @@ POLICY_RULE = Message(
     Field(11, "row_key", BYTES),
     Field(12, "row_value", BYTES),
     Field(13, "nonce", BYTES),
+    Field(14, "cause", MESSAGE, RULE_CAUSE),
+    Field(15, "ending", ENUM),
 )
 
 AGENT_RECORD = Message(

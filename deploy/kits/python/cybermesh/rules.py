@@ -19,8 +19,8 @@ from urllib.parse import quote
 from .access import ALL_TENANTS, tenant_of
 from .consensus import Decision
 from .kafka import follow_records
-from .limits import KIB, PARTITIONS_MAX
-from .messages import POLICY_RULE, SUBJECT
+from .limits import KIB, PARTITIONS_MAX, STATE_VALUE_BYTES_MAX
+from .messages import RULE_CAUSE, RULE_RECORD, SUBJECT
 from .nodes import BAD_ANSWER, PAUSE_S, TRIES, Node, from_base64, proven_decision
 from .protobuf import decode
 from .records import GAP, NEXT, REFUSED, RecordVerifier
@@ -41,32 +41,74 @@ LIST_S = 60
 log = logging.getLogger(__name__)
 
 
+class Boolean:
+    """False or true. Only rows have such fields."""
+
+    def from_cbor(self, plain):
+        ensure(isinstance(plain, bool), "wire.malformed", "expected a boolean")
+        return plain
+
+    def to_cbor(self, value):
+        return value
+
+
+class Cause(Record):
+    """The offence for which a clause made a rule."""
+
+    FIELDS = {
+        "policy": Row(Text(64), Text(64)),
+        "revision": NUMBER,
+        "clause": Text(64),
+        "count": U8,
+        "distinct": Boolean(),
+        "span_ms": NUMBER,
+        "offence": U32,
+        "score": Maybe(Row(U16, U8)),
+        "migrated": Boolean(),
+        "cited": U8,
+        "keys": ListOf(HASH, 109),
+        "payer": HASH,
+    }
+
+    def as_message(self):
+        """The same offence as a `RuleCause`."""
+        same = ("revision", "clause", "count", "offence", "distinct", "span_ms", "migrated")
+        score_bp, producers = self.score or (0, 0)
+        return RULE_CAUSE.new(
+            policy="/".join(self.policy),
+            score_bp=score_bp,
+            producers=producers,
+            keys=sorted(set(self.keys)),
+            **{name: getattr(self, name) for name in same},
+        )
+
+
 class RuleRow(Record):
     """A rule as stored in the state."""
 
-    NAME, BYTES_MAX = "rule row", 2 * KIB
+    NAME, BYTES_MAX = "rule row", STATE_VALUE_BYTES_MAX
     FIELDS = {
         "subject": Row(Text(32), Text(256)),
         "origin": U8,
         "action": U8,
-        "scope": Text(BYTES_MAX),
+        "scope": Text(192),
         "priority": U16,
         "made_at_ms": NUMBER,
         "expires_at_ms": NUMBER,
-        "reason": Blob(BYTES_MAX),
+        "reason": Blob(256),
         "rests_on": ListOf(HASH, 16),
         "by": Maybe(HASH),
         "height": NUMBER,
-        # The tenant and name of the policy, its revision, the policy rule, the count and the offence.
-        "cause": Maybe(Row(Row(Text(64), Text(64)), NUMBER, Text(64), U8, U32)),
+        "cause": Maybe(Cause),
     }
 
     def as_record(self, key: bytes):
-        """The same rule as a `PolicyRule`."""
+        """The same rule as a `RuleRecord`."""
         same = ("origin", "action", "scope", "priority", "made_at_ms", "expires_at_ms", "rests_on")
-        return POLICY_RULE.new(
+        return RULE_RECORD.new(
             subject=SUBJECT.new(kind=self.subject[0], value=self.subject[1]),
             reason=self.reason.decode("utf-8", "replace"),
+            cause=None if self.cause is None else self.cause.as_message(),
             row_key=key,
             row_value=self.encoded(),
             **{name: getattr(self, name) for name in same},
@@ -83,7 +125,7 @@ class HeadsRow(Record):
 def follow_rules(
     settings: dict, genesis: bytes, chain: bytes, nodes: list, tls=None, token=None, scope: str | None = None
 ):
-    """Yields the list of unlifted rules as `PolicyRule` messages, several times a second and indefinitely.
+    """Yields the list of unlifted rules as `RuleRecord` messages, several times a second and indefinitely.
 
     The first list comes only after the rules are known. While a later gap cannot be filled, the last known rules are
     yielded. Without `nodes`, the function reads the whole topic and refuses a gap as `record.missing`. `tls` is an
@@ -114,7 +156,7 @@ def _follow_rules(settings: dict, records: RecordVerifier, nodes: list, tls, tok
         # The first load covers everything that was read before it.
         for read in [] if rules is None else reads:
             if read.status == NEXT:
-                _apply(rules, decode(POLICY_RULE, read.leaf.value), scope)
+                _apply(rules, decode(RULE_RECORD, read.leaf.value), scope)
             elif read.status == GAP:
                 ensure(
                     bool(nodes), "record.missing", f"{read.partition_id} has a gap: name nodes to load the rules from"

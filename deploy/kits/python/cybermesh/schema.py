@@ -24,7 +24,8 @@ class Number:
         self.limit = limit
 
     def from_cbor(self, plain):
-        if not isinstance(plain, int) or plain > self.limit:
+        # `isinstance` would take a boolean for an integer.
+        if type(plain) is not int or plain > self.limit:
             raise malformed(f"expected a number up to {self.limit}")
         return plain
 
@@ -138,7 +139,7 @@ class Tagged:
         self.kinds = kinds
 
     def from_cbor(self, plain):
-        if not isinstance(plain, list) or len(plain) != 2 or not isinstance(plain[0], int):
+        if not isinstance(plain, list) or len(plain) != 2 or type(plain[0]) is not int:
             raise malformed("expected a tag and its content")
         tag, content = plain
         if tag not in self.kinds:

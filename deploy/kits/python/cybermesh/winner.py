@@ -1,8 +1,8 @@
 """Decides which rule wins, as section 7 of docs/reference/effects.md specifies."""
 
 DENY, ALLOW, QUARANTINE, SUSPEND = 1, 2, 3, 4
-# The origins of a rule. The rules of scores and of policies are automatic.
-SCORE, REQUESTED, POLICY = 1, 2, 3
+# The origins of a rule. The rules of policies are automatic.
+REQUESTED, POLICY = 2, 3
 _ACTIONS_STRONGEST_FIRST = DENY, QUARANTINE, ALLOW
 
 
@@ -13,7 +13,7 @@ def prefixes(path: str) -> list[str]:
 
 
 def ranked(rules, path: str | None, now_ms: float) -> list:
-    """Returns the `PolicyRule` messages that bind `path` at `now_ms`, strongest first.
+    """Returns the `RuleRecord` messages that bind `path` at `now_ms`, strongest first.
 
     Of the returned rules that match a subject, the first one wins. Without a path, the rules of every scope count.
 

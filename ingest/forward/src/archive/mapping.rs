@@ -14,7 +14,7 @@ use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Decision, Evidence, Item, LogReport, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::SignedRedrive;
-use cybermesh_proto::message::pb::control::v1::{AgentRecord, EvidenceRecord, Leaf, PolicyRule, Reputation};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, EvidenceRecord, Leaf, Reputation, RuleRecord};
 use cybermesh_proto::message::pb::event::v1 as pb;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::{DELETED, key_hash};
@@ -211,7 +211,7 @@ pub(crate) fn snapshot_row(decision: &Decision, has_rows: bool) -> SnapshotRow {
 /// Returns the version of a rule, a score or an agent that a record announces, or `None` for any other record.
 fn state_row(decision: &Decision, leaf: &Leaf) -> Option<StateRow> {
     let (namespace, key, value) = if leaf.topic == outbound::name(Topic::Policy as u16) {
-        let rule = PolicyRule::decode(&leaf.value[..]).ok()?;
+        let rule = RuleRecord::decode(&leaf.value[..]).ok()?;
         ("rules", rule.row_key, (!rule.lifted).then_some(rule.row_value))
     } else if leaf.topic == outbound::name(Topic::Reputation as u16) {
         let score = Reputation::decode(&leaf.value[..]).ok()?;

@@ -143,7 +143,7 @@ fn any_rule() -> impl Strategy<Value = RuleRow> {
         prop_oneof![5 => any_net().prop_map(|net| Subject::of(net).unwrap()), 1 => Just(subject("user=eve"))];
     let action = prop::sample::select(&[Deny, Deny, Deny, Quarantine, Allow, Allow, Allow, Suspend][..]);
     let scope = prop::sample::select(&["*", "acme", "acme/edge", PATH, "acme/core"][..]);
-    let origin = prop::sample::select(&[Origin::Score, Origin::Requested][..]);
+    let origin = prop::sample::select(&[Origin::Policy, Origin::Requested][..]);
     (subjects, action, scope, origin, 0..3_u16, 0..=END_MS).prop_map(
         |(subject, action, scope, origin, priority, expires_ms)| RuleRow {
             subject: if action == Suspend { Subject::automatic_rules() } else { subject },

@@ -277,7 +277,8 @@ fn padding_is_refused_on_the_page_that_has_it() {
     let lifted = pb::StateRow { value: DELETED.to_vec(), ..real.clone() };
     let long_key =
         pb::StateRow { key: [real.key.clone(), vec![0; STATE_KEY_BYTES_MAX]].concat(), ..lifted.clone() };
-    let long_value = pb::StateRow { value: vec![0; RuleRow::BYTES_MAX + 1], ..real.clone() };
+    let long_value =
+        pb::StateRow { value: vec![0; cybermesh_model::rows::RULE_BYTES_MAX + 1], ..real.clone() };
     for (since, padding) in [
         (0, vec![vec![lifted]]),
         (0, vec![vec![real.clone(), real.clone()]]),

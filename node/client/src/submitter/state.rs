@@ -15,7 +15,7 @@ use cybermesh_proto::{Code, Kid, Refusal};
 use tokio::time::timeout;
 
 use crate::readers::check_recent;
-use crate::{BundleSize, Client, DenyRules, KeySigner, Place, UnsignedEvent};
+use crate::{BundleSize, Client, DenyClauses, KeySigner, Place, UnsignedEvent};
 
 /// One node gets 15 s to decide and prove a batch.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,8 +35,8 @@ pub struct StreamState {
     pub(super) terms: Terms,
     /// The chain's limit for an event, which may be below the protocol's.
     pub(super) event_bytes_max: usize,
-    /// The policy rules that deny events of this key.
-    pub deny_rules: Arc<DenyRules>,
+    /// The clauses that deny events of this key.
+    pub deny_clauses: Arc<DenyClauses>,
     /// The readers that [`KeySigner::readers`] names. If the tenant lacks one of them, its other readers too.
     pub readers: Arc<BTreeMap<String, Reader>>,
     /// The size at which no bundle exceeds a whole quota of the tenant. A larger one could lock the producer out for
@@ -48,7 +48,7 @@ impl StreamState {
     /// Refuses an event that the nodes would refuse, or that a policy denies. Call it before the event gets its number.
     pub fn check(&self, event: &UnsignedEvent) -> Result<(), Refusal> {
         self.check_admission(event)?;
-        self.deny_rules.check(BareEvent::decode(event.bytes.clone())?.event())
+        self.deny_clauses.check(BareEvent::decode(event.bytes.clone())?.event())
     }
 
     /// Signs events in bundles for Kafka. No refusal comes back from there, so an event that the nodes would refuse
@@ -154,7 +154,7 @@ pub(super) async fn read_state(
         readers.extend(others.map(|reader| (reader.name.clone(), reader)));
     }
     let policies = InForce::new(policies);
-    let deny_rules = Arc::new(DenyRules::new(&policies, key.subject.as_str(), &terms));
+    let deny_clauses = Arc::new(DenyClauses::new(&policies, key.subject.as_str(), &terms));
     let bundle_size = policies.all_quotas().fold(BundleSize::MAX, |size, (.., quota)| {
         size.at_most(quota.events.map(|rate| rate.amount), quota.bytes.map(|rate| rate.amount))
     });
@@ -167,7 +167,7 @@ pub(super) async fn read_state(
         tenant,
         terms,
         event_bytes_max,
-        deny_rules,
+        deny_clauses,
         readers: Arc::new(readers),
         bundle_size,
     })

@@ -25,7 +25,7 @@ fn state() -> StreamState {
         types: List::new(vec![Text::new("Scan.*").unwrap()]).unwrap(),
         demand: Demand::AllKeys,
         standing_bp: 0,
-        reach: Reach::default(),
+        reach: Reach::OwnTenant,
         groups: Default::default(),
     };
     StreamState {
@@ -35,7 +35,7 @@ fn state() -> StreamState {
         tenant: "acme".into(),
         terms,
         event_bytes_max: 1024,
-        deny_rules: Arc::default(),
+        deny_clauses: Arc::default(),
         readers: Arc::default(),
         bundle_size: BundleSize::MAX,
     }

@@ -14,7 +14,7 @@ const EVENTS: Needs = &[(Permission::Events, Label::Common)];
 const RULES: Needs = &[(Permission::Rules, Label::Common)];
 /// A subject and the history of rules name the owners of keys, which belong to the chain.
 const HISTORY: Needs = &[(Permission::Rules, Label::Common), (Permission::Chain, Label::Common)];
-/// Proposals need `events` beside `rules`, and so does a list of producers with their quotas.
+/// Pending rules need `events` beside `rules`, and so does a list of producers with their quotas.
 const ANALYSIS: Needs = &[(Permission::Events, Label::Common), (Permission::Rules, Label::Common)];
 const SUBMIT: Needs = &[(Permission::Submit, Label::Common)];
 const NODE: Needs = &[(Permission::Node, Label::Common)];

@@ -7,7 +7,7 @@ use cybermesh_model::rows::Space;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{BareEvent, SignedEvent};
-use cybermesh_proto::message::pb::control::v1::{AgentRecord, PolicyRule, Reputation};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, Reputation, RuleRecord};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::{Code, Refusal};
@@ -36,8 +36,8 @@ enum Owner {
         layer: u32,
         device: String,
     },
-    /// A tenant's proposals. A client also needs `events`, which the role `agent` lacks, so that it cannot enforce them.
-    Proposals(String),
+    /// A tenant's pending rules. A client also needs `events`, which the role `agent` lacks, so that it cannot enforce them.
+    Pending(String),
     /// The object discloses all others, so a client needs all rights of a snapshot.
     Snapshot,
 }
@@ -63,7 +63,7 @@ impl Audience {
         match &self.owner {
             Owner::Fixed(label) => *label,
             Owner::Snapshot => Label::Everything,
-            Owner::Tenant(tenant) | Owner::Proposals(tenant) => Label::Tenant(tenant),
+            Owner::Tenant(tenant) | Owner::Pending(tenant) => Label::Tenant(tenant),
             Owner::Event { tenant, clearance, layer, device } => {
                 Label::Event { tenant, clearance: *clearance, layer: *layer, device }
             }
@@ -79,7 +79,7 @@ impl Audience {
     fn missing(&self, grants: &Grants) -> Option<(Permission, Label<'_>)> {
         let needed = match &self.owner {
             Owner::Snapshot => SNAPSHOT,
-            Owner::Proposals(tenant) => &[(Permission::Events, Label::Tenant(tenant))],
+            Owner::Pending(tenant) => &[(Permission::Events, Label::Tenant(tenant))],
             Owner::Fixed(_) | Owner::Tenant(_) | Owner::Event { .. } => &[],
         };
         needed.iter().copied().find(|(permission, label)| !grants.allow(*permission, *label))
@@ -117,7 +117,7 @@ impl Audience {
     /// Returns the clients that may submit the transaction that has this audience.
     pub(super) fn submitters(&self) -> Self {
         let owner = match &self.owner {
-            Owner::Fixed(_) | Owner::Proposals(_) | Owner::Snapshot => Owner::Fixed(Label::Common),
+            Owner::Fixed(_) | Owner::Pending(_) | Owner::Snapshot => Owner::Fixed(Label::Common),
             owner @ (Owner::Tenant(_) | Owner::Event { .. }) => owner.clone(),
         };
         Self { permissions: &[Permission::Submit], owner }
@@ -128,7 +128,7 @@ impl Audience {
         match topic {
             Topic::Events | Topic::Dlq => item.map_or(UNKNOWN, Self::of_transaction),
             Topic::Evidence => item.map_or(NODE, Self::of_transaction),
-            Topic::Policy => PolicyRule::decode(value).map_or(UNKNOWN, |rule| Self::of_rule(&rule.scope)),
+            Topic::Policy => RuleRecord::decode(value).map_or(UNKNOWN, |rule| Self::of_rule(&rule.scope)),
             Topic::Reputation => {
                 Reputation::decode(value).map_or(UNKNOWN, |score| Self::of_score(&score.scope))
             }
@@ -153,7 +153,6 @@ impl Audience {
         Self { permissions: &[Permission::Rules], owner: Owner::Tenant(tenant_of(scope).into()) }
     }
 
-    /// The joint score of all tenants mixes their findings, and only a grant for `*` covers its scope.
     fn of_score(scope: &str) -> Self {
         Self { permissions: &[Permission::Rules], owner: Owner::Tenant(scope.into()) }
     }
@@ -168,7 +167,7 @@ impl Audience {
         }
         let common = match space {
             Space::Scopes | Space::Tickets | Space::Agents | Space::Peers => return Self::of_fleet(scope),
-            Space::Subjects | Space::Activity => return Self::of_score(scope),
+            Space::Subjects | Space::Activity | Space::Budgets => return Self::of_score(scope),
             Space::Rules | Space::RuleCounts | Space::Revisions => return Self::of_rule(scope),
             // A producer reads its quotas and their usage, so `submit` suffices.
             Space::Policies | Space::Usage => {
@@ -182,8 +181,9 @@ impl Audience {
                 let owner = Owner::Tenant(scope.into());
                 return Self { permissions: &[Permission::Events, Permission::Submit], owner };
             }
-            Space::Proposals => {
-                return Self { permissions: &[Permission::Rules], owner: Owner::Proposals(scope.into()) };
+            // A marker tells of a command, which may have made a pending rule.
+            Space::Pending | Space::Markers => {
+                return Self { permissions: &[Permission::Rules], owner: Owner::Pending(scope.into()) };
             }
             // A producer reads its own sequence numbers, so `submit` suffices.
             Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {

@@ -18,8 +18,9 @@ pub(super) const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
 /// A row takes at most 200 bytes in the tree.
 const ROW_BYTES: u64 = 200;
-/// One unit of `rules_max` allows four rows: an automatic and a requested rule, each with its expiry.
-const ROWS_PER_RULE: u64 = 4;
+/// One unit of `rules_max` allows ten rows: an automatic, a pending and a requested rule, a budget and a marker, each with
+/// its expiry.
+const ROWS_PER_RULE: u64 = 10;
 /// Each of the 64 streams of a key has up to 2,048 rows of marks and 257 of used sequence numbers.
 const ROWS_PER_KEY: u64 = 64 * (2048 + 257);
 /// A path with rules has a subtree, which counts as two rows, a row in its tenant's list, and a kill switch with expiry.
@@ -69,10 +70,10 @@ impl TreeLimits {
         Some(Self { parameters, tenants: scopes.saturating_sub(1), keys, agents })
     }
 
-    /// Returns the bytes of the largest tree. The scope `*` has rules, and scores if the findings are shared.
+    /// Returns the bytes of the largest tree. The scope `*` has rules, too.
     fn bytes(&self) -> u64 {
-        let Parameters { scores_max, rules_max, redrives_max, shared_findings, .. } = self.parameters;
-        let scores = scores_max.saturating_mul(self.tenants + shared_findings);
+        let Parameters { scores_max, rules_max, redrives_max, .. } = self.parameters;
+        let scores = scores_max.saturating_mul(self.tenants);
         let rules = (rules_max * ROWS_PER_RULE).saturating_mul(self.tenants + 1);
         let events = redrives_max.saturating_mul(self.tenants).saturating_add(self.keys * ROWS_PER_KEY);
         let fleet = SCOPES_MAX * ROWS_PER_PATH * self.tenants + self.agents * ROWS_PER_AGENT;
@@ -138,10 +139,10 @@ mod tests {
             TreeLimits { parameters, tenants, keys: 2, agents: 0 }.check(128 << 20, 4 << 30)
         };
         let one = check(1, 1_000_000);
-        assert_eq!(one.seen, "with all tenants at their limits the node needs 1068 MiB, and it has 4096 MiB");
+        assert_eq!(one.seen, "with all tenants at their limits the node needs 1297 MiB, and it has 4096 MiB");
         assert_eq!(one.state, Severity::Ok);
-        assert_eq!(check(20, 1_000_000).state, Severity::Warning);
-        assert_eq!(check(20, 100_000).state, Severity::Ok);
+        assert_eq!(check(10, 1_000_000).state, Severity::Warning);
+        assert_eq!(check(10, 100_000).state, Severity::Ok);
     }
 
     #[test]

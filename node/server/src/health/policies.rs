@@ -1,19 +1,25 @@
-//! Turns the chain's rows about policies and quotas into metrics, for the alerts `RulesHeldBack` and `QuotaNearlyUsed`.
+//! Turns the chain's rows about policies and quotas into metrics, for the alerts `RulesHeldBack`, `DetectorDoubted` and
+//! `QuotaNearlyUsed`.
 //!
 //! All nodes show the same numbers. Only the tenants of [`TenantLabels`] have series, and no label names a producer.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
+use cybermesh_answers::DOUBTED_BELOW_BP;
+use cybermesh_executor::tree::TreeView;
 use cybermesh_model::policy::PolicyId;
-use cybermesh_model::rows::{Activity, Mode, Policies, Revision, Usage};
+use cybermesh_model::rows::{
+    Activity, Conduct, KeyRow, Mode, Policies, Revision, Space, Usage, decode, keys, read,
+};
 use cybermesh_model::view::ViewError;
+use cybermesh_proto::Digest;
 use cybermesh_state::store::Version;
 use prometheus::core::Collector;
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::memory::for_each_row;
-use super::sample::{HELD_BACK, QUOTA_USED};
+use super::sample::{DOUBTED_KEYS, HELD_BACK, QUOTA_USED};
 use crate::telemetry::{OTHER, TenantLabels};
 
 /// The metrics.
@@ -22,6 +28,7 @@ pub(super) struct Gauges {
     rules: IntGaugeVec,
     usage: IntGaugeVec,
     usage_max: IntGauge,
+    doubted: IntGauge,
     held_back: IntCounter,
     /// The chain's count at the first reading, so that a restart raises no alert.
     held_back_before: OnceLock<u64>,
@@ -33,6 +40,8 @@ pub(super) struct Rows {
     policies: BTreeMap<PolicyId, Revision>,
     activity: Vec<(String, Activity)>,
     usage: Vec<(String, Usage)>,
+    /// The conduct of the valid keys that have refuted rules.
+    conduct: Vec<Conduct>,
     labels: TenantLabels,
 }
 
@@ -44,6 +53,18 @@ impl Rows {
         })?;
         for_each_row(version, |tenant, row| rows.activity.push((tenant.into(), row)))?;
         for_each_row(version, |tenant, row| rows.usage.push((tenant.into(), row)))?;
+        for tenant in version.tree().tenants() {
+            for row in version.rows_from(&keys::subtree(Space::Conduct, tenant), Digest::ZERO)? {
+                let (key, value) = row?;
+                let conduct: Conduct = decode(&key, &value)?;
+                let registration = keys::key_of(Space::Keys, &[keys::name_of(&key)]);
+                if !conduct.refuted.0.is_empty()
+                    && read::<KeyRow>(version, &registration)?.is_some_and(|key| key.end.is_none())
+                {
+                    rows.conduct.push(conduct);
+                }
+            }
+        }
         Ok(rows)
     }
 
@@ -62,17 +83,21 @@ impl Gauges {
     pub(super) fn new(registry: &Registry) -> prometheus::Result<Self> {
         let by = |name, help, label| IntGaugeVec::new(Opts::new(name, help), &["tenant", "policy", label]);
         let gauges = Self {
-            matches: by("cybermesh_policy_matches", "Events that matched in this revision", "rule")?,
+            matches: by("cybermesh_policy_matches", "Events that matched in this revision", "clause")?,
             rules: by("cybermesh_policy_rules", "Automatic rules that were asked for", "result")?,
             usage: by("cybermesh_quota_usage_percent", "The highest usage of a quota", "quota")?,
             usage_max: IntGauge::new(QUOTA_USED, "The highest usage of all quotas")?,
-            held_back: IntCounter::new(HELD_BACK, "Automatic rules that a limit turned into proposals")?,
+            doubted: IntGauge::new(DOUBTED_KEYS, "Keys with over a third of their recent rules refuted")?,
+            held_back: IntCounter::new(HELD_BACK, "Automatic rules that a limit left pending")?,
             held_back_before: OnceLock::new(),
         };
         let lists = [&gauges.matches, &gauges.rules, &gauges.usage];
         lists.into_iter().try_for_each(|list| registry.register(Box::new(list.clone())))?;
-        let singles: [Box<dyn Collector>; 2] =
-            [Box::new(gauges.usage_max.clone()), Box::new(gauges.held_back.clone())];
+        let singles: [Box<dyn Collector>; 3] = [
+            Box::new(gauges.doubted.clone()),
+            Box::new(gauges.usage_max.clone()),
+            Box::new(gauges.held_back.clone()),
+        ];
         singles.into_iter().try_for_each(|single| registry.register(single))?;
         Ok(gauges)
     }
@@ -85,22 +110,21 @@ impl Gauges {
         for (tenant, activity) in &rows.activity {
             let Activity { blocks, late, too_wide, too_many, .. } = *activity;
             held_back = held_back.saturating_add(too_wide).saturating_add(too_many);
-            let is_score = activity.policy == PolicyId::default();
-            let policy = if is_score { "score".into() } else { activity.policy.to_string() };
-            let current = rows.policies.get(&activity.policy);
-            if current.is_none() && !is_score {
-                continue;
-            }
+            let Some(current) = rows.policies.get(&activity.policy) else { continue };
+            let policy = activity.policy.to_string();
             for (result, count) in
                 [("made", blocks), ("late", late), ("too_wide", too_wide), ("too_many", too_many)]
             {
                 rows.raise(&self.rules, [tenant, &policy, result], count);
             }
-            let matched = current.filter(|revision| revision.number == activity.revision);
-            for (rule, count) in matched.iter().flat_map(|found| &found.policy.rules).zip(&activity.matches) {
-                rows.raise(&self.matches, [tenant, &policy, rule.name.as_str()], *count);
+            if current.number == activity.revision {
+                for (clause, count) in current.policy.clauses.iter().zip(&activity.matches) {
+                    rows.raise(&self.matches, [tenant, &policy, clause.name.as_str()], *count);
+                }
             }
         }
+        self.doubted
+            .set(rows.conduct.iter().filter(|conduct| conduct.bp(now_ms) < DOUBTED_BELOW_BP).count() as i64);
         let since_start = held_back.saturating_sub(*self.held_back_before.get_or_init(|| held_back));
         self.held_back.inc_by(since_start.saturating_sub(self.held_back.get()));
         self.usage_max.set(self.set_usage(rows, now_ms));

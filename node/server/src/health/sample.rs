@@ -13,6 +13,7 @@ pub(super) const EVENTS_KEPT: &str = r#"cybermesh_storage_kept_seconds{window="e
 pub(super) const SILENT_AGENTS: &str = "cybermesh_agents_silent";
 pub(super) const ENDING_READERS: &str = "cybermesh_readers_ending";
 pub(super) const HELD_BACK: &str = "cybermesh_policy_held_back_total";
+pub(super) const DOUBTED_KEYS: &str = "cybermesh_policy_doubted_keys";
 pub(super) const QUOTA_USED: &str = "cybermesh_quota_usage_max_percent";
 
 pub(super) const MINUTE_MS: u64 = 60_000;

@@ -226,6 +226,8 @@ fn principal(name: &str, role: &str, api_keys: Vec<Digest>) -> Result<FirstPrinc
 fn registered(key_list: KeyList, plan: &ProducerPlan) -> Result<RegisteredKey, SetupError> {
     let mut types = plan.types.iter().map(|one| text(one, "an event type")).collect::<Result<Vec<_>, _>>()?;
     types.sort();
+    let mut groups = plan.groups.iter().map(|group| text(group, "a group")).collect::<Result<Vec<_>, _>>()?;
+    groups.sort();
     Ok(RegisteredKey {
         role: Role::Producer,
         key_list,
@@ -235,6 +237,7 @@ fn registered(key_list: KeyList, plan: &ProducerPlan) -> Result<RegisteredKey, S
         demand: plan.demand,
         standing_bp: plan.standing_bp,
         reach: plan.reach,
+        groups: list(groups, "groups")?,
     })
 }
 

@@ -99,6 +99,8 @@ pub struct ProducerPlan {
     pub standing_bp: u16,
     /// The producer's rights over rules.
     pub reach: Reach,
+    /// The groups by which policies know the key.
+    pub groups: Vec<String>,
 }
 
 /// A newly created cluster.
@@ -186,7 +188,7 @@ impl ProducerPlan {
     pub fn operator(tenant: &str) -> Self {
         Self {
             types: ["Person.*", "Rule.*", "Verdict.*"].map(String::from).into(),
-            reach: Reach { denies_alone: false, all_tenants: true },
+            reach: Reach::AllTenants,
             ..Self::detector("operator", tenant)
         }
     }
@@ -201,8 +203,15 @@ impl ProducerPlan {
             types: vec!["*".to_owned()],
             demand: Demand::AllKeys,
             standing_bp: STANDING_MAX,
-            reach: Reach { denies_alone: true, all_tenants: false },
+            reach: Reach::OwnTenant,
+            groups: Vec::new(),
         }
+    }
+
+    /// Puts the key into these groups.
+    #[must_use]
+    pub fn in_groups(self, groups: &[&str]) -> Self {
+        Self { groups: groups.iter().map(ToString::to_string).collect(), ..self }
     }
 }
 

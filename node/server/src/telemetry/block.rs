@@ -6,11 +6,10 @@ use std::ops::RangeInclusive;
 use cybermesh_engine::{TimedBlock, TimedEvent};
 use cybermesh_executor::applied::{OutboundBody, OutboundRow};
 use cybermesh_model::chain::Topic;
-use cybermesh_model::rows::{Origin, RuleRow};
-use cybermesh_model::subject::Subject;
+use cybermesh_model::rows::RuleRow;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::AgentEvent;
-use cybermesh_proto::message::pb::control::v1::{Leaf, PolicyRule};
+use cybermesh_proto::message::pb::control::v1::{Leaf, RuleRecord};
 use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, Kid};
@@ -80,9 +79,6 @@ fn new_rules<'a>(block: &TimedBlock, events: &[TimedEvent<'a>]) -> Vec<NewRule<'
             OutboundBody::Item { index, .. } if !waiting.is_empty() => {
                 let Ok(position) = events.binary_search_by_key(index, |event| event.index) else { continue };
                 let cause = events[position].signed;
-                // A renewal before the block's first event can move the rule of a score to another scope.
-                let subject = Subject::parse(&cause.event().entity_kind, &cause.event().entity_value);
-                waiting.retain(|row| row.origin != Origin::Score || Some(&row.subject) == subject.as_ref());
                 rules.extend(waiting.drain(..).map(|row| NewRule { row, cause }));
             }
             OutboundBody::Inline(_) | OutboundBody::Item { .. } => {}
@@ -93,7 +89,7 @@ fn new_rules<'a>(block: &TimedBlock, events: &[TimedEvent<'a>]) -> Vec<NewRule<'
 
 /// Returns the row in the record of a rule. The record of a lifted rule has none.
 fn made_rule(leaf: &[u8]) -> Option<RuleRow> {
-    let record = PolicyRule::decode(Leaf::decode(leaf).ok()?.value.as_slice()).ok()?;
+    let record = RuleRecord::decode(Leaf::decode(leaf).ok()?.value.as_slice()).ok()?;
     if record.lifted { None } else { decode_canonical(&record.row_value).ok() }
 }
 

@@ -99,7 +99,7 @@ impl Metrics {
             let tenant = self.labels.get(&event.tenant);
             *outcomes.entry((tenant, timed.outcome.number())).or_default() += 1;
             if let Some((_, verdict)) = VERDICTS.iter().find(|(name, _)| *name == event.r#type)
-                && matches!(timed.outcome, Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied)
+                && timed.outcome.is_applied()
             {
                 self.verdicts.with_label_values(&[tenant, verdict]).inc();
             }

@@ -115,7 +115,7 @@ fn write_event(trace: &Trace, block: &CertifiedBlock<'_>, event: &TimedEvent<'_>
         proposed_us,
     );
     let mut decision = trace.span(Stage::Decision, "", proposed_us).with("cybermesh.height", block.height);
-    if !matches!(outcome, Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied) {
+    if !outcome.is_applied() {
         decision = decision.failed(outcome.name());
     }
     traces::end(decision.with("cybermesh.outcome", outcome.name()), block.applied_us);

@@ -64,6 +64,9 @@ pub(in crate::cli) struct Register {
     /// which only `gov propose revoke-key` ends.
     #[arg(long, conflicts_with_all = ["proposal", "ttl", "layer", "device"])]
     signs: bool,
+    /// Put that key into these groups, such as sshd,suricata. A ready policy acts only for the keys in the group of its preset.
+    #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', requires = "signs", value_parser = super::parse_name)]
+    groups: Vec<String>,
     #[command(flatten)]
     signing: Signing,
 }
@@ -118,7 +121,8 @@ pub(in crate::cli) fn run(command: &Command) -> Result<Answer, Failure> {
 }
 
 async fn register(arguments: &Register) -> Result<Answer, Failure> {
-    let Register { credential, grant, signs, signing } = arguments;
+    let Register { credential, grant, signs, groups, signing } = arguments;
+    let groups = crate::cli::gov::checked_groups(groups)?;
     let principal = credential.principal()?;
     let cluster = signing.nodes.find()?;
     let mut rights = ProvenRights::open(&cluster).await?;
@@ -143,8 +147,9 @@ async fn register(arguments: &Register) -> Result<Answer, Failure> {
     let answer = new.finish(signing.approve(&cluster, &mut rights.client, action).await)?;
     let Some(folder) = of_key else { return Ok(answer) };
     let remedy = "the credential works; register the folder's key with `cybermesh gov propose register-key`";
-    let second =
-        signing.approve(&cluster, &mut rights.client, credential.add_producer(&folder, tenant)?).await;
+    let second = signing
+        .approve(&cluster, &mut rights.client, credential.add_producer(&folder, tenant, groups)?)
+        .await;
     Ok(answer.followed_by("signing_key", second.map_err(|failure| failure.with_remedy(remedy))?))
 }
 

@@ -123,7 +123,12 @@ impl CredentialArgs {
     }
 
     /// Adds a producer's key to the client's folder, and returns the change that registers the key.
-    pub(super) fn add_producer(&self, folder: &Path, tenant: String) -> Result<Action, Failure> {
+    pub(super) fn add_producer(
+        &self,
+        folder: &Path,
+        tenant: String,
+        groups: Vec<String>,
+    ) -> Result<Action, Failure> {
         let key = PathBuf::from(format!("producers/{}.key", self.short_name()));
         let (keys, _) =
             new_keys(&folder.join(&key), KeyRole::Producer, Algorithm::MlDsa44, &KeyProtection::Unencrypted)?;
@@ -139,6 +144,7 @@ impl CredentialArgs {
             subject: self.short_name().into(),
             types: vec!["*".into()],
             standing_bp: STANDING_MAX.into(),
+            groups,
             ..RegisterKey::default()
         }))
     }

@@ -16,7 +16,7 @@ use cybermesh_service::Failure;
 use futures::future::try_join_all;
 
 use super::ticket;
-use crate::cli::first_changes::{TRIAL_POLICIES, add_policies, open_all};
+use crate::cli::first_changes::{ALL_PRESETS, add_policies, open_all};
 use crate::cli::gov::apply_early;
 use crate::local::{AGENT_HOME, AGENT_TICKET, LocalCluster, SERVICE_KEY};
 
@@ -63,7 +63,7 @@ pub(in crate::cli) async fn prepare(local: &LocalCluster) -> Result<(), Failure>
         ..RegisterKey::default()
     });
     let parameters = PERIODS.map(|(name, value)| Parameter { name: name.into(), value }).into();
-    let mut actions = add_policies(&TRIAL_POLICIES.map(String::from), None)?;
+    let mut actions = add_policies(&[ALL_PRESETS.into()], None)?;
     actions.extend([Action::ChangeParameters(ChangeParameters { parameters }), issue, register]);
     let apply = |action| apply_early(&cluster, &administrators, "cybermesh dev", action);
     try_join_all(actions.into_iter().map(apply)).await?;

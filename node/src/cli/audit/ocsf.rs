@@ -70,7 +70,7 @@ fn classify(record: &Record) -> (u32, u32) {
         ("decision", _) => (API_ACTIVITY, READ),
         ("rule", "set") => (ENTITY_MANAGEMENT, CREATE),
         ("rule", "lift") => (ENTITY_MANAGEMENT, DELETE),
-        // A proposal creates and deletes no rule.
+        // A pending rule creates and deletes no rule.
         ("rule", _) => (ENTITY_MANAGEMENT, OTHER),
         ("agent", "agent.enrolled") => (ENTITY_MANAGEMENT, CREATE),
         ("agent", "agent.removed") => (ENTITY_MANAGEMENT, DELETE),

@@ -1,6 +1,6 @@
 //! The last step of the demo: data that answers each of an analyst's daily questions.
 //!
-//! Three detectors report several attackers. The analyst alice works on a case, judges two findings and lifts a rule. A
+//! Three detectors report several attackers. The analyst alice works on a case and judges two findings, which lifts a rule. A
 //! shadow policy proposes another rule.
 
 use std::collections::BTreeMap;
@@ -60,7 +60,6 @@ pub(super) async fn add(local: &LocalCluster) -> Result<(), Failure> {
     for (id, verdict) in report(&cluster).await? {
         output(local, &format!("event judge {id} {verdict} --key {ANALYST_KEY}")).await?;
     }
-    output(local, &format!("rule lift {SCANNER} --key {ANALYST_KEY} --reason our-own-scanner")).await?;
     run(local, "top subjects --since 24h --kind ip --severity 1 --limit 5").await
 }
 

@@ -188,8 +188,8 @@ fn shown_event<'a>(entry: &'a DlqEntry, outcomes: &BTreeMap<ItemId, Code>) -> Op
     entry.events.iter().find(|event| !is_applied(outcomes.get(&event.id()))).or(entry.events.first())
 }
 
-const fn is_applied(outcome: Option<&Code>) -> bool {
-    matches!(outcome, Some(Code::EventApplied | Code::EventAppliedLate | Code::RedriveApplied))
+fn is_applied(outcome: Option<&Code>) -> bool {
+    outcome.is_some_and(|code| code.is_applied())
 }
 
 fn purge_old(arguments: &Purge) -> Result<Answer, Failure> {

@@ -1,5 +1,6 @@
 //! `cybermesh gateway check`: maps whole logs, and replays their events with policies. See `docs/reference/presets.md`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
@@ -46,6 +47,9 @@ pub(super) struct Check {
     /// Replay the policies that the running cluster has enabled for this tenant.
     #[arg(long, value_name = "TENANT", conflicts_with = "policy")]
     policies_of: Option<String>,
+    /// Replay as a key with these groups, beside those of its presets.
+    #[arg(long = "group", value_name = "GROUP", value_delimiter = ',')]
+    groups: Vec<String>,
     /// Leave out every `never_block`, also that of private ranges.
     #[arg(long)]
     without_never_block: bool,
@@ -75,10 +79,12 @@ pub(super) fn run(arguments: &Check) -> Result<Answer, Failure> {
     let tenant =
         Text::new(&settings.tenant).ok_or_else(|| Failure::usage("`tenant` is invalid", CONFIG_REMEDY))?;
     let chain = Chain::without_genesis();
-    let key = producer_key(tenant, Text::of_bytes(b"sensor"), Groups::default(), 10_000);
+    let presets = settings.presets.iter().filter_map(|(preset, _)| preset.as_ref());
+    let groups = BTreeSet::from_iter(presets.chain(&arguments.groups).filter_map(|group| Text::new(group)));
+    let key = producer_key(tenant, Text::of_bytes(b"sensor"), Groups::truncated(groups), 10_000);
     let failure =
         |error: WhatIfError| Failure::usage(error.to_string(), "check fewer policies, or a shorter log");
-    let mut rehearsal = Rehearsal::new(&chain, policies, key).map_err(failure)?;
+    let mut rehearsal = Rehearsal::new(&chain, policies, vec![key]).map_err(failure)?;
     let (started_ms, mut shown) = (now_ms(), Instant::now());
     while !survey.is_finished() {
         if let Some(event) = survey.step(started_ms)? {

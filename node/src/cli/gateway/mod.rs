@@ -3,26 +3,24 @@
 
 mod check;
 mod sources;
+mod unheard;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_client::{Backoff, Cluster, KeySigner};
 use cybermesh_gateway::Start;
-use cybermesh_keys::{KeyRole, KeySet};
+use cybermesh_keys::{KeyRole, KeySet, Signer as _};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 
 use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::{Answer, LogArgs};
 use super::passphrase::PassphraseFile;
-use super::policy::{enabled_policies, parse_policy};
 use super::rows::tenant_of_key;
 use crate::local::SENSOR_KEY;
-use crate::presets::POLICIES;
 use sources::SourceArgs;
 pub(super) use sources::read_config;
 
@@ -94,17 +92,24 @@ fn serve(arguments: &Gateway) -> Result<Answer, Failure> {
             arguments.sources.settings(&network, &tenant)?
         }
     };
-    let (nodes, tenant, presets) =
-        (arguments.nodes.clone(), settings.tenant.clone(), settings.presets.clone());
-    // Silent nodes must not delay the start.
-    std::thread::spawn(move || warn_without_policies(&nodes, &tenant, &presets));
-    let open_key = &|file: &Path| {
-        let keys = opened.take().map_or_else(|| open_key(arguments, &cluster, file), Ok)?;
-        Ok(KeySigner { keys, cluster: cluster.clone(), readers: Vec::new() })
-    };
     // The state of a source names its log, and `eve.json` is another log in another working directory.
     let here = std::env::current_dir().unwrap_or_default();
     let folder = config.and_then(Path::parent).unwrap_or(&here);
+    let open_key = &|file: &Path| {
+        let keys = opened.take().map_or_else(|| open_key(arguments, &cluster, file), Ok)?;
+        let has_key =
+            |key: &Option<PathBuf>| file == key.as_ref().map_or(key_file.clone(), |key| folder.join(key));
+        let presets = settings
+            .presets
+            .iter()
+            .filter(|(_, key)| has_key(key))
+            .map(|(preset, _)| preset.clone())
+            .collect();
+        let (nodes, kid) = (arguments.nodes.clone(), keys.key_list().kid());
+        // Silent nodes must not delay the start.
+        std::thread::spawn(move || block_on(unheard::warn(&nodes, kid, presets)));
+        Ok(KeySigner { keys, cluster: cluster.clone(), readers: Vec::new() })
+    };
     let start = Start {
         folder,
         key_file: &key_file,
@@ -114,20 +119,6 @@ fn serve(arguments: &Gateway) -> Result<Answer, Failure> {
     };
     cybermesh_gateway::serve(&settings, connection, &start)?;
     Ok(Answer::new("stopped"))
-}
-
-/// Warns of each preset whose ready policy is not enabled.
-fn warn_without_policies(nodes: &NodeArgs, tenant: &str, presets: &BTreeSet<String>) -> Result<(), Failure> {
-    for (preset, text) in POLICIES.iter().filter(|(preset, _)| presets.contains(*preset)) {
-        let name = parse_policy(preset.as_ref(), text)?.policy.id.name;
-        if block_on(enabled_policies(nodes, tenant))?.iter().all(|policy| policy.id.name != name) {
-            let remedy = format!(
-                "unless a policy of your own covers these events, run `cybermesh policy add {preset}`"
-            );
-            tracing::warn!(event = "gateway_no_policy", preset, remedy);
-        }
-    }
-    Ok(())
 }
 
 fn open_key(arguments: &Gateway, cluster: &Cluster, file: &Path) -> Result<KeySet, Failure> {

@@ -51,14 +51,11 @@ struct KeyTerms {
     /// Weight of the key's findings, in basis points.
     #[arg(long, default_value_t = 10_000)]
     standing_bp: u32,
-    /// Let the key's findings create a rule without corroboration.
-    #[arg(long)]
-    alone: bool,
     /// Let the key request and lift the rules of other tenants, and rules for all tenants.
     #[arg(long)]
     all_tenants: bool,
     /// Group by which policies and quotas know the key (repeatable), as `producer.groups`.
-    #[arg(long = "group", value_name = "GROUP", value_parser = crate::cli::access::parse_name)]
+    #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', value_parser = crate::cli::access::parse_name)]
     groups: Vec<String>,
 }
 
@@ -79,6 +76,10 @@ pub(in crate::cli) struct RenewKey {
 pub(in crate::cli) struct RevokeKey {
     /// The key's kid, or its public file.
     key: String,
+    /// Also lift the rules that the key's findings have helped to make, and stop counting these findings. The key may
+    /// have ended before.
+    #[arg(long)]
+    stolen: bool,
 }
 
 /// Arguments to change the permissions of a key.
@@ -115,7 +116,7 @@ pub(in crate::cli) struct ChangeAdministrators {
 /// Arguments to change parameters.
 #[derive(Args)]
 pub(in crate::cli) struct ChangeParameters {
-    /// Name and value, such as `deny_score=9000`.
+    /// Name and value, such as `rules_max=9000`.
     #[arg(required = true, value_name = "NAME=NUMBER")]
     parameters: Vec<String>,
 }
@@ -142,9 +143,9 @@ impl Change for RegisterKey {
             types: sorted(&self.terms.types),
             ed25519_only: self.terms.ed25519_only,
             standing_bp: self.terms.standing_bp,
-            denies_alone: self.terms.alone,
+
             all_tenants: self.terms.all_tenants,
-            groups: sorted(&self.terms.groups),
+            groups: checked_groups(&self.terms.groups)?,
         }))
     }
 }
@@ -167,14 +168,17 @@ impl KeyTerms {
             let what = format!("--standing-bp {} is out of bounds", self.standing_bp);
             return Err(Failure::usage(what, format!("give a number from 0 to {STANDING_MAX}")));
         }
-        if sorted(&self.groups).len() > GROUPS_MAX {
-            return Err(Failure::usage(
-                format!("a key has at most {GROUPS_MAX} groups"),
-                "leave a --group out",
-            ));
-        }
         Ok(())
     }
+}
+
+/// Sorts the values of `--group`, and refuses too many.
+pub(in crate::cli) fn checked_groups(groups: &[String]) -> Result<Vec<String>, Failure> {
+    let groups = sorted(groups);
+    if groups.len() > GROUPS_MAX {
+        return Err(Failure::usage(format!("a key has at most {GROUPS_MAX} groups"), "leave a --group out"));
+    }
+    Ok(groups)
 }
 
 fn sorted(names: &[String]) -> Vec<String> {
@@ -190,7 +194,7 @@ impl Change for RenewKey {
 
 impl Change for RevokeKey {
     fn action(&self) -> Result<Action, Failure> {
-        Ok(Action::RevokeKey(pb::RevokeKey { kid: kid(&self.key)? }))
+        Ok(Action::RevokeKey(pb::RevokeKey { kid: kid(&self.key)?, stolen: self.stolen }))
     }
 }
 
@@ -206,9 +210,9 @@ impl Change for AmendKey {
             types: sorted(&self.terms.types),
             ed25519_only: self.terms.ed25519_only,
             standing_bp: self.terms.standing_bp,
-            denies_alone: self.terms.alone,
+
             all_tenants: self.terms.all_tenants,
-            groups: sorted(&self.terms.groups),
+            groups: checked_groups(&self.terms.groups)?,
         }))
     }
 }
@@ -280,6 +284,13 @@ fn check_parameter(name: &str, value: u64) -> Result<(), Failure> {
 fn kid(text: &str) -> Result<Vec<u8>, Failure> {
     let kid = match Digest::from_hex(text) {
         Some(kid) => kid,
+        None if !std::path::Path::new(text).is_file() => {
+            let remedy = "`cybermesh producer list --output csv` shows the id of each producer's key";
+            return Err(Failure::usage(
+                format!("{text} is neither a key's id nor a public key file"),
+                remedy,
+            ));
+        }
         None => read_public_file(text.as_ref())?.key_list()?.kid().0,
     };
     Ok(kid.as_bytes().to_vec())

@@ -24,6 +24,9 @@ pub(super) fn headline(proposal: &SignedGovernance) -> String {
     match &proposal.transaction().action {
         Some(Action::RegisterKey(key)) => format!("register the key of {} for {}", key.subject, key.tenant),
         Some(Action::RenewKey(key)) => format!("replace the key {}", hex(&key.kid)),
+        Some(Action::RevokeKey(key)) if key.stolen => {
+            format!("revoke the key {} as stolen, and lift its automatic rules", hex(&key.kid))
+        }
         Some(Action::RevokeKey(key)) => format!("revoke the key {}", hex(&key.kid)),
         Some(Action::AmendKey(key)) => format!("change the permissions of the key {}", hex(&key.kid)),
         Some(Action::ChangeValidators(change)) => {
@@ -134,7 +137,7 @@ fn register(answer: Answer, key: &RegisterKey) -> Answer {
         Ok(Role::Unspecified) | Err(_) => "unknown",
     };
     let answer = answer.field("key", kid_of(&key.key_list)).field("role", role);
-    let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
+    let reach = Reach::of(key.all_tenants);
     groups(terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach), &key.groups)
 }
 
@@ -156,20 +159,17 @@ fn reader(answer: Answer, change: &SetReader) -> Answer {
 }
 
 fn amend(answer: Answer, key: &AmendKey) -> Answer {
-    let reach = Reach { denies_alone: key.denies_alone, all_tenants: key.all_tenants };
+    let reach = Reach::of(key.all_tenants);
     groups(terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach), &key.groups)
 }
 
 fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32, reach: Reach) -> Answer {
     let signatures = if ed25519_only { "Ed25519 alone is enough" } else { "all" };
-    let findings = if reach.denies_alone { "can create a rule alone" } else { "need corroboration" };
-    let scope = if reach.all_tenants { "for any tenant, and for all tenants" } else { "for its own tenant" };
     answer
         .field_as("may sign", types.join(", "), types.to_vec())
         .field("signatures", signatures)
         .field_as("standing", format!("{standing_bp} of 10000"), standing_bp)
-        .field("findings", findings)
-        .field("requested rules", scope)
+        .field("requested rules", reach.name())
 }
 
 fn groups(answer: Answer, groups: &[String]) -> Answer {

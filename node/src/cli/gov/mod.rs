@@ -18,6 +18,7 @@ use cybermesh_service::Failure;
 use super::output::Answer;
 
 pub(super) use approve::{Signing, apply_early, sign_early};
+pub(super) use change::checked_groups;
 
 #[derive(Subcommand)]
 pub(super) enum Command {

@@ -29,7 +29,7 @@ pub(in crate::cli) enum Propose {
     ChangeValidators(Proposed<ChangeValidators>),
     /// Replace all administrators.
     ChangeAdministrators(Proposed<ChangeAdministrators>),
-    /// Change parameters of the chain, such as score thresholds.
+    /// Change parameters of the chain, such as rules_max.
     ChangeParameters(Proposed<ChangeParameters>),
     /// Activate a protocol version that the validators support. The command asks a node. The change cannot be undone.
     Upgrade(Upgrade),

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cybermesh_model::condition::{Node, NumberField};
 use cybermesh_model::policy::Policy;
 use cybermesh_policy::{FILE_BYTES_MAX, FileError, PolicyFile, TestResult};
 use cybermesh_service::persons::KEEP_MAX;
@@ -39,13 +40,33 @@ pub(super) fn translated_policy(path: &Path, persons: &PersonsArg) -> Result<Pol
 }
 
 pub(in crate::cli) fn parse_policy(path: &Path, text: &str) -> Result<PolicyFile, Failure> {
-    cybermesh_policy::parse(text).map_err(|FileError { line, column, message }| {
+    let file = cybermesh_policy::parse(text).map_err(|FileError { line, column, message }| {
         let source =
             text.lines().nth(line.saturating_sub(1)).unwrap_or_default().replace(char::is_control, " ");
         let indent = " ".repeat(column.saturating_sub(1));
         let what = format!("{}:{line}:{column}: {message}\n  | {source}\n  | {indent}^", path.display());
         Failure::usage(what, "correct the file; docs/reference/policies.md lists the fields")
-    })
+    })?;
+
+    // People read scores as percentages, and `subject.score >= 80` would block almost every subject.
+    let conditions =
+        file.policy.clauses.iter().flat_map(|clause| clause.require.iter().chain([&clause.condition]));
+    for node in conditions.chain(&file.policy.propose_if).flat_map(|condition| &condition.0) {
+        if let Node::Number((
+            field @ (NumberField::Score | NumberField::Conduct),
+            _,
+            number @ (2..=100 | 10_001..),
+        )) = node
+        {
+            let what = format!(
+                "{}: {} is in basis points, so {number} looks like a mistake",
+                path.display(),
+                field.name()
+            );
+            return Err(Failure::usage(what, "write 8000 for 80 %"));
+        }
+    }
+    Ok(file)
 }
 
 /// Runs the tests of a file in the executor.
@@ -76,7 +97,7 @@ pub(in crate::cli) fn tested_policy(
 pub(super) fn validate(FileArgs { file: path }: &FileArgs) -> Result<Answer, Failure> {
     let policy = load(path)?.policy;
     Ok(Answer::new(format!("valid: the policy {} {}", policy.id, policy.version))
-        .field_as("policy rules", policy.rules.len().to_string(), policy.rules.len())
+        .field_as("clauses", policy.clauses.len().to_string(), policy.clauses.len())
         .field_as("quotas", policy.quotas.len().to_string(), policy.quotas.len()))
 }
 

@@ -35,7 +35,7 @@ pub(super) enum Command {
     Add(Box<change::Add>),
     /// List the current policies.
     List(Box<proven::Tenants>),
-    /// Print a policy as the chain runs it, with the matches of each policy rule.
+    /// Print a policy as the chain runs it, with the matches of each clause.
     Show(Box<show::Show>),
     /// Let a shadow or disabled policy act.
     Enable(Box<change::Switch>),

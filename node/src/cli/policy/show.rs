@@ -94,7 +94,7 @@ fn describe(proven: &Proven, revision: &Revision, activities: Option<&[Activity]
             .field("decided too late", policy.late.to_string())
             .field("proposed as too wide", policy.too_wide.to_string())
             .field("proposed beyond max_blocks", policy.too_many.to_string())
-            .table("clauses", &["policy rule", "action", "matches"], lines.collect());
+            .table("clauses", &["clause", "action", "matches"], lines.collect());
     }
     answer.of(&policy).document("text", cybermesh_policy::print(&revision.policy))
 }

@@ -29,7 +29,7 @@ const ENTRIES_MAX: usize = 2_000_000;
 const RULES_MAX: usize = 100_000;
 /// A terminal gets one line of progress in 2 s.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
-const COLUMNS: [&str; 6] = ["subject", "scope", "blocks", "blocked for", "proposals", "false positives"];
+const COLUMNS: [&str; 6] = ["subject", "scope", "blocks", "blocked for", "pending", "false positives"];
 
 #[derive(Args)]
 pub(in crate::cli) struct Arguments {
@@ -174,13 +174,13 @@ fn failure(error: WhatIfError) -> Failure {
 fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
     let differences = whatif.differences();
     let mut rows = Vec::new();
-    let (mut blocks, mut proposals, mut hits) = ([0; 2], [0; 2], 0);
+    let (mut blocks, mut pending, mut hits) = ([0; 2], [0; 2], 0);
     for ([scope, kind, value], History { runs: [present, candidate], false_positives }) in &differences {
         let added = candidate.blocks_beyond(present);
         blocks[0] += added;
         blocks[1] += present.blocks_beyond(candidate);
-        proposals[0] += candidate.proposals.saturating_sub(present.proposals);
-        proposals[1] += present.proposals.saturating_sub(candidate.proposals);
+        pending[0] += candidate.pending.saturating_sub(present.pending);
+        pending[1] += present.pending.saturating_sub(candidate.pending);
         hits += if false_positives.is_empty() { 0 } else { added };
         if rows.len() < limit {
             let both = |text: fn(&Tally) -> String| format!("{} → {}", text(present), text(candidate));
@@ -189,7 +189,7 @@ fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
                 scope.clone(),
                 both(|tally| tally.blocks.to_string()),
                 both(|tally| if tally.blocks == 0 { "–".into() } else { format_duration(tally.blocked_ms) }),
-                both(|tally| tally.proposals.to_string()),
+                both(|tally| tally.pending.to_string()),
                 false_positives.len().to_string(),
             ]);
         }
@@ -206,7 +206,7 @@ fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
     let verb = if hits == 1 { "hits a judged false positive" } else { "hit judged false positives" };
     answer
         .field_as("denied", change(denied, "event"), numbers(denied))
-        .field_as("proposed", change(proposals, "rule"), numbers(proposals))
+        .field_as("proposed", change(pending, "rule"), numbers(pending))
         .field_as(
             "differing",
             format!("{}, {} listed", plural(differences.len(), "subject"), rows.len()),

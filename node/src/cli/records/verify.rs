@@ -8,10 +8,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use cybermesh_answers::json::names::ruleaction;
-use cybermesh_answers::with_percent;
 use cybermesh_ingest::kafka::outcome;
 use cybermesh_keys::Fast;
-use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{ChainId, Code, Height, ItemId};
 use cybermesh_service::{Exit, Failure};
@@ -139,15 +138,15 @@ fn check_segment(
 /// Describes a record of `control.policy.v1`, if it is about this subject.
 fn rule_row(value: &[u8], subject: &str, height: Height) -> Option<Vec<String>> {
     let leaf = record_from_bytes(value).ok()?.leaf?;
-    let rule = cybermesh_api::pb::Rule::from(PolicyRule::decode(leaf.value.as_slice()).ok()?);
+    let rule = cybermesh_api::pb::Rule::from(RuleRecord::decode(leaf.value.as_slice()).ok()?);
 
     if rule.value != subject {
         return None;
     }
     let what = format!("{} {} {}", ruleaction::of(rule.action), rule.kind, rule.value);
     let how = if rule.lifted { "lifted" } else { "made" };
-    let reason = with_percent(&rule.reason);
-    Some(vec![height.to_string(), how.into(), what, rule.scope, rule.expires_at?.to_string(), reason])
+
+    Some(vec![height.to_string(), how.into(), what, rule.scope, rule.expires_at?.to_string(), rule.reason])
 }
 
 fn with_outcome(answer: Answer, id: ItemId, found: Option<(Code, Height)>) -> Answer {

@@ -1,4 +1,4 @@
-//! `cybermesh rule history`: each change of a rule or proposal, with the person or policy behind it.
+//! `cybermesh rule history`: each change of a rule or pending rule, with the person or policy behind it.
 
 use clap::Args;
 use cybermesh_answers::json::names::{change, ruleaction, ruleorigin};
@@ -17,9 +17,7 @@ use super::filter::{Paging, Range, cover, with_completeness, with_kind, with_nex
 use crate::cli::nodes::NodeArgs;
 use crate::cli::output::{Answer, Format, plural, shown};
 use crate::cli::person::PersonsArg;
-use crate::cli::rule_rows::{
-    HINT_TIMEOUT, creator, parse_subject, reason, scope_label, subject_label, summary,
-};
+use crate::cli::rule_rows::{HINT_TIMEOUT, creator, parse_subject, scope_label, subject_label, summary};
 use crate::cli::table::Table;
 
 const SHOWN: [&str; 8] = ["time", "change", "action", "subject", "for", "by", "until", "reason"];
@@ -42,12 +40,13 @@ pub(in crate::cli) struct History {
     nodes: NodeArgs,
 }
 
-/// Names the person or the policy behind a change. An expiry has none.
+/// Names the person or the policy behind a change. An expiry has none, and only administrators start a review.
 fn by(change: &pb::RuleChange, rule: &pb::Rule) -> Option<String> {
-    if change.change() == pb::Change::Expired {
-        None
-    } else {
-        change.by.clone().or_else(|| Some(creator(rule)))
+    match (change.change(), &change.by) {
+        (pb::Change::Expired, _) => None,
+        (_, Some(person)) => Some(person.clone()),
+        (pb::Change::Lifted, None) => Some("the administrators".into()),
+        (_, None) => Some(creator(rule)),
     }
 }
 
@@ -56,10 +55,10 @@ fn row(changed: &pb::RuleChange) -> Vec<Value> {
     let lift = if changed.held() == Held::Lift.name() { "lift " } else { "" };
     let is_in_force = matches!(changed.change(), pb::Change::Made | pb::Change::Renewed);
     let why = match (changed.change(), &changed.held) {
-        (pb::Change::Proposed, Some(held)) => format!("{held}: {}", reason(rule)),
-        (pb::Change::Expired, Some(_)) => "the proposal got no approval".into(),
+        (pb::Change::Proposed, Some(held)) => format!("{held}: {}", rule.reason),
+        (pb::Change::Expired, Some(_)) => "the pending rule got no approval".into(),
         (pb::Change::Expired, None) => "its time is over".into(),
-        _ => reason(rule),
+        _ => rule.reason.clone(),
     };
     vec![
         json!(changed.time),
@@ -144,7 +143,7 @@ pub(in crate::cli) async fn last_ending(
         },
     )?;
     let ending = match by(last, rule) {
-        Some(by) => format!("lifted by {by} at {}: {}", shown(last.time), reason(rule)),
+        Some(by) => format!("lifted by {by} at {}: {}", shown(last.time), rule.reason),
         None => format!("expired at {}", shown(last.time)),
     };
     Some(format!("{}; {ending} (the word of {})", summary(rule), client.name()))

@@ -36,7 +36,8 @@ pub(in crate::cli) enum Command {
     ///
     /// A producer is a registered key that signs events: that of a detector, a gateway or an operator. It is silent
     /// if it has sent nothing since --since. The verdicts come from `event judge`, and the newest 200 are counted.
-    /// Conduct begins at 100 %, falls with each wrong finding, and scales the weight of later findings. The quota is
+    /// Conduct is the share of the last week's rules that were not refuted, once 10 were. Below two thirds, the producer
+    /// is doubted, and the ready policies only propose for it. The quota is
     /// the producer's fullest one.
     List(List),
 }
@@ -100,6 +101,7 @@ fn row(detector: &pb::Detector, range_ms: &std::ops::Range<u64>) -> Vec<Value> {
     let state = match events {
         _ if detector.ended => "ended",
         _ if detector.quarantined => "in quarantine",
+        _ if detector.doubted => "doubted",
         Some(0) => "silent",
         Some(_) => "active",
         None => "unknown",

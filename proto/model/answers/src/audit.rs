@@ -55,7 +55,6 @@ impl AuditFields {
                 let tenant = tenant_of(scope.as_str()).to_owned();
                 let path = if tenant == scope.as_str() { String::new() } else { format!(" in {scope}") };
                 let by = match fact("origin").as_str() {
-                    "score" => "the score",
                     "policy" => "a policy",
                     _ => "a request",
                 };

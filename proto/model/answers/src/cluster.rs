@@ -7,6 +7,7 @@ use cybermesh_model::rows::{
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::{self, Decision, ValidatorSet};
 use cybermesh_proto::event::Demand;
+use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Code, Epoch, Kid, Refusal, ValidatorIndex};
@@ -196,11 +197,13 @@ impl Question for pb::GetRowRequest {
             }
             RowName::Key(_) => row.registration = Some(registration(&decode(&key, value)?)),
             RowName::Conduct(..) => {
-                let Conduct { bp, quarantined, streams } = decode(&key, value)?;
+                let conduct: Conduct = decode(&key, value)?;
                 add(&[
-                    ("conduct_bp", bp.into()),
-                    ("quarantined", quarantined.into()),
-                    ("streams", streams.into()),
+                    ("conduct_bp", conduct.bp(state.now_ms)),
+                    ("recent_rules", conduct.rules.sum(state.now_ms)),
+                    ("refuted_rules", conduct.refuted.sum(state.now_ms)),
+                    ("quarantined", conduct.quarantined.into()),
+                    ("streams", conduct.streams.into()),
                 ]);
             }
             RowName::Stream(..) => add(&[("highest_seq", decode::<Stream>(&key, value)?.top)]),
@@ -230,8 +233,8 @@ fn registration(key: &KeyRow) -> pb::Registration {
         types: texts(&terms.types),
         standing_bp: terms.standing_bp.into(),
         ed25519_only: terms.demand == Demand::Ed25519,
-        denies_alone: terms.reach.denies_alone,
-        all_tenants: terms.reach.all_tenants,
+
+        all_tenants: terms.reach == Reach::AllTenants,
         groups: texts(&terms.groups),
     });
     pb::Registration {
@@ -240,5 +243,6 @@ fn registration(key: &KeyRow) -> pb::Registration {
         owner: key.subject.to_string(),
         ended_at_height: key.end.map(|end| end.get()),
         terms: terms.collect(),
+        stolen: key.stolen,
     }
 }

@@ -12,6 +12,9 @@ use crate::page::Page;
 use crate::state::whole;
 use crate::{Error, Question, State, parse_scope, pb};
 
+/// Below this conduct, the ready policies only propose.
+pub const DOUBTED_BELOW_BP: u64 = 6666;
+
 impl Question for pb::ListDetectorsRequest {
     fn answer(&self, state: &mut State<'_>) -> Result<pb::DetectorList, Error> {
         let scope = parse_scope(&self.tenant)?.filter(|scope| *scope != ALL_TENANTS);
@@ -36,8 +39,9 @@ impl Question for pb::ListDetectorsRequest {
                 tenant: tenant.into(),
                 privileged: types.any(|pattern| is_reserved(pattern.as_str())),
                 ended: key.end.is_some_and(|end| end <= state.decision.height),
-                conduct_bp: conduct.bp.into(),
-                quarantined: conduct.quarantined != 0,
+                conduct_bp: conduct.bp(state.now_ms) as u32,
+                doubted: conduct.bp(state.now_ms) < DOUBTED_BELOW_BP,
+                quarantined: conduct.quarantined,
                 quota: used.max_by_key(|usage| usage.percent).cloned(),
                 activity: Some(pb::Activity::default()),
             }))

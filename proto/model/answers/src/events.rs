@@ -22,7 +22,7 @@ impl pb::Outcome {
         let Some(code) = u16::try_from(number).ok().and_then(Code::from_number) else {
             return Self { number, ..Self::default() };
         };
-        let applied = code == Code::EventAppliedLate || code.name().ends_with(".applied");
+        let applied = code.is_applied() || code.name().ends_with(".applied");
         Self {
             code: code.name().into(),
             number,

@@ -35,9 +35,9 @@ mod timestamp;
 
 pub use audit::AuditFields;
 pub use cluster::Block;
+pub use detectors::DOUBTED_BELOW_BP;
 pub use page::page_size;
 pub use proven::{LISTS, ProvenRows, Reads};
-pub use rules::with_percent;
 pub use score::format_bp;
 pub use state::{Call, Error, Question, Source, State, argument, check_kind, parse_scope, parse_subject};
 pub use timestamp::{Timestamp, at, ms, utc_from_ms};

@@ -29,7 +29,7 @@ impl pb::Policy {
         let policy = &revision.policy;
         let sum =
             |number: &dyn Fn(&Activity) -> u64| activities.iter().map(number).fold(0, u64::saturating_add);
-        let clauses = policy.rules.iter().enumerate().map(|(position, clause)| pb::Clause {
+        let clauses = policy.clauses.iter().enumerate().map(|(position, clause)| pb::Clause {
             name: clause.name.to_string(),
             action: clause.action.name().into(),
             count: clause.trigger.as_ref().map(|trigger| trigger.count.into()),
@@ -50,6 +50,7 @@ impl pb::Policy {
             reason: String::from_utf8_lossy(revision.reason.as_slice()).into(),
             clauses: clauses.collect(),
             never_block: policy.never_block.len() as u32,
+            protected_subjects: policy.protected.len() as u32,
             quotas: policy.quotas.len() as u32,
             blocks: sum(&|row| row.blocks),
             late: sum(&|row| row.late),

@@ -23,7 +23,7 @@ pub const LISTS: [(&str, Space); 11] = [
     ("scopes", Space::Scopes),
     ("agents", Space::Agents),
     ("tickets", Space::Tickets),
-    ("pending", Space::Proposals),
+    ("pending", Space::Pending),
     ("activity", Space::Activity),
     ("usage", Space::Usage),
     ("keys", Space::Keys),

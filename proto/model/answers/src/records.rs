@@ -81,7 +81,7 @@ fn content(leaf: &control::Leaf) -> Option<pb::Record> {
             found.rejected_event = encoded_event(&record.original);
             found.message = optional(&record.message);
         }
-        Topic::Policy => found.rule = Some(control::PolicyRule::decode(value).ok()?.into()),
+        Topic::Policy => found.rule = Some(control::RuleRecord::decode(value).ok()?.into()),
         Topic::Reputation => found.score = Some(score(control::Reputation::decode(value).ok()?)),
         Topic::Evidence => found.evidence = Some(evidence(&control::EvidenceRecord::decode(value).ok()?)),
         Topic::Agents => found.agent = Some(agent(control::AgentRecord::decode(value).ok()?)?),
@@ -138,17 +138,19 @@ fn is_within_limits(text: &[u8]) -> bool {
 }
 
 /// The record of a lifted rule lacks the row, and with it the cause and the operator.
-impl From<control::PolicyRule> for pb::Rule {
-    fn from(change: control::PolicyRule) -> Self {
+impl From<control::RuleRecord> for pb::Rule {
+    fn from(change: control::RuleRecord) -> Self {
         if let Ok(row) = decode::<RuleRow>(&change.row_key, &change.row_value) {
             return (&row).into();
         }
-        let control::PolicyRule { action, scope, priority, origin, reason, lifted, .. } = change;
+        let reason = change.describe();
+        let cause = change.cause.map(Into::into);
+        let control::RuleRecord { action, scope, priority, origin, lifted, .. } = change;
         let control::Subject { kind, value } = change.subject.unwrap_or_default();
         let dated =
             Self { made_at: at(change.made_at_ms), expires_at: at(change.expires_at_ms), ..Self::default() };
         let rests_on = change.rests_on.iter().map(hex::encode).collect();
-        Self { kind, value, action, scope, priority, origin, reason, rests_on, lifted, ..dated }
+        Self { kind, value, action, scope, priority, origin, reason, rests_on, cause, lifted, ..dated }
     }
 }
 
@@ -174,8 +176,7 @@ fn score(score: control::Reputation) -> pb::ScoreChange {
         scope: score.scope,
         score_bp: score.score_bp,
         at: at(score.at_ms),
-        corroboration: score.corroboration,
-        contributions: score.contributions,
+        producers: score.producers,
         half_life_ms: score.half_life_ms,
         fading_bp: score.fading_bp,
     }

@@ -3,21 +3,27 @@
 use std::cmp::Reverse;
 
 use cybermesh_model::history::ChangedRule;
-use cybermesh_model::rows::{Held, Proposal, RuleAction, RuleRow, ScopeRow, Space, keys};
+use cybermesh_model::rows::{Held, PendingRule, RuleAction, RuleRow, ScopeRow, Space, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::{matches, ranked};
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::message::pb::control::v1::RuleCause;
 use cybermesh_proto::scope::binds;
 
 use crate::page::Page;
 use crate::state::whole;
-use crate::{Error, Question, State, argument, at, format_bp, page_size, parse_scope, pb, texts};
+use crate::{Error, Question, State, argument, at, page_size, parse_scope, pb, texts};
 
 /// An answer describes 16 kill switches, because each description passes over all rules.
 const SWITCHES_MAX: usize = 16;
 
 impl From<&RuleRow> for pb::Rule {
     fn from(row: &RuleRow) -> Self {
+        let cause = row.cause.as_ref().map(RuleCause::from);
+        let reason = match &cause {
+            Some(cause) if row.reason.as_slice().is_empty() => cause.describe(),
+            _ => String::from_utf8_lossy(row.reason.as_slice()).into(),
+        };
         Self {
             kind: row.subject.kind.to_string(),
             value: row.subject.value.to_string(),
@@ -25,20 +31,20 @@ impl From<&RuleRow> for pb::Rule {
             scope: row.scope.to_string(),
             priority: row.priority.into(),
             origin: u8::from(row.origin).into(),
-            reason: String::from_utf8_lossy(row.reason.as_slice()).into(),
+            reason,
             made_at: at(row.made_ms),
             expires_at: at(row.expires_ms),
             rests_on: texts(&row.rests_on),
-            cause: row.cause.as_ref().map(|cause| pb::RuleCause {
-                policy: cause.policy.to_string(),
-                revision: cause.revision,
-                clause: cause.rule.to_string(),
-                count: cause.count.into(),
-                offence: cause.offence,
-            }),
+            cause: cause.map(Into::into),
             by: row.by.map(|kid| kid.to_string()),
             ..Self::default()
         }
+    }
+}
+
+impl From<RuleCause> for pb::RuleCause {
+    fn from(RuleCause { policy, revision, clause, count, offence, keys, .. }: RuleCause) -> Self {
+        Self { policy, revision, clause, count, offence, keys: keys.iter().map(hex::encode).collect() }
     }
 }
 
@@ -55,16 +61,6 @@ impl pb::RuleChange {
             by: by.as_ref().map(|person| person.owner.to_string()),
             event: by.as_ref().map(|person| person.event.to_string()),
         }
-    }
-}
-
-/// Rewrites the chain's `score 9639 of 10000, …` in the format of all other scores.
-#[must_use]
-pub fn with_percent(reason: &str) -> String {
-    let parts = reason.strip_prefix("score ").and_then(|rest| rest.split_once(" of 10000"));
-    match parts.map(|(score, rest)| (score.parse::<u16>(), rest)) {
-        Some((Ok(score), rest)) => format!("score {}{rest}", format_bp(score)),
-        _ => reason.to_owned(),
     }
 }
 
@@ -138,7 +134,7 @@ impl State<'_> {
         Ok(pb::Rule { by_name: row.by.map_or(Ok(None), |kid| self.owner(kid))?, ..row.into() })
     }
 
-    pub(crate) fn pending(&mut self, row: &Proposal) -> Result<pb::PendingRule, Error> {
+    pub(crate) fn pending(&mut self, row: &PendingRule) -> Result<pb::PendingRule, Error> {
         Ok(pb::PendingRule {
             id: row.id().to_string(),
             rule: Some(self.named(&row.rule)?),
@@ -228,23 +224,30 @@ impl Question for pb::ListRulesRequest {
             total: self.newest.then_some(total),
             kill_switches: switches.list(state)?,
             next_page_token: page.next,
-            as_of: state.as_of(&[]),
+            as_of: state.as_of(if self.newest { &["rules.title"] } else { &[] }),
             proof: None,
         })
+    }
+
+    fn add_word(answer: &mut pb::RuleList, word: pb::RuleList) {
+        // Only the list of the newest rules has a total, and titles.
+        if answer.total.is_some() {
+            answer.rules.iter_mut().zip(word.rules).for_each(|(rule, claimed)| rule.title = claimed.title);
+        }
     }
 }
 
 impl Question for pb::ListPendingRulesRequest {
     fn answer(&self, state: &mut State<'_>) -> Result<pb::PendingRuleList, Error> {
         let scope = parse_scope(&self.tenant)?;
-        let mut page = Page::new(state, Space::Proposals, self.page_size, &self.page_token)?;
-        let mut tenants = state.tenants(Space::Proposals, scope)?;
-        if tenants.is_empty() || state.may_read(Space::Proposals, ALL_TENANTS) {
+        let mut page = Page::new(state, Space::Pending, self.page_size, &self.page_token)?;
+        let mut tenants = state.tenants(Space::Pending, scope)?;
+        if tenants.is_empty() || state.may_read(Space::Pending, ALL_TENANTS) {
             tenants.push(ALL_TENANTS.into());
         }
 
-        let ranges = tenants.iter().map(|tenant| whole(Space::Proposals, tenant)).collect();
-        page.fill(state, ranges, |state, _, row: Proposal| {
+        let ranges = tenants.iter().map(|tenant| whole(Space::Pending, tenant)).collect();
+        page.fill(state, ranges, |state, _, row: PendingRule| {
             let is_open = row.expires_ms > state.now_ms && meets(scope, row.rule.scope.as_str());
             if is_open { state.pending(&row).map(Some) } else { Ok(None) }
         })?;

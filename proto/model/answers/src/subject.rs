@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_model::in_force::InForce;
-use cybermesh_model::protected::Protected;
-use cybermesh_model::rows::{Origin, Proposal, RuleAction, RuleRow, Space};
+use cybermesh_model::rows::{PendingRule, RuleAction, RuleRow, Space};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::{matches, ranked};
 use cybermesh_proto::access::ALL_TENANTS;
@@ -14,7 +12,7 @@ use crate::page::Page;
 use crate::rules::{Switches, meets};
 use crate::score::Scored;
 use crate::state::whole;
-use crate::{Error, Question, State, format_bp, parse_scope, parse_subject, pb, texts, with_percent};
+use crate::{Error, Question, State, parse_scope, parse_subject, pb, texts};
 
 /// An answer has at most 1,000 other rules, which take about 2 MiB at worst.
 const RULES_MAX: usize = 1000;
@@ -67,17 +65,22 @@ impl Question for pb::GetSubjectRequest {
         }
 
         answer.summary = format!("{} {} {}", answer.kind, answer.value, effect(&answer, scope));
-        answer.why = match effective.zip(answer.rule.as_ref()) {
-            Some((row, rule)) if row.origin == Origin::Score => with_percent(&rule.reason),
-            Some((_, rule)) => rule.reason.clone(),
+        answer.why = match &answer.rule {
+            Some(rule) => rule.reason.clone(),
             None => why_no_rule(state, &answer, &subject, scope, scores.first())?,
         };
-        answer.as_of = state.as_of(&[]);
+        answer.as_of = state.as_of(&["rule.title"]);
         // The node chooses the tenants if the request names none, so the sentence says what it leaves open.
         if scope.is_none() && !answer.blocked() && answer.as_of.iter().any(|as_of| !as_of.all_tenants) {
             answer.summary += &format!(" (the answer covers only {})", tenants.join(", "));
         }
         Ok(answer)
+    }
+
+    fn add_word(answer: &mut pb::Subject, word: pb::Subject) {
+        if let Some((rule, claimed)) = answer.rule.as_mut().zip(word.rule) {
+            rule.title = claimed.title;
+        }
     }
 }
 
@@ -91,10 +94,10 @@ fn pending_rules(
         .iter()
         .map(String::as_str)
         .chain([ALL_TENANTS])
-        .filter(|tenant| state.may_read(Space::Proposals, tenant));
-    let ranges = readable.map(|tenant| whole(Space::Proposals, tenant)).collect();
-    let mut page = Page::new(state, Space::Proposals, 0, "")?;
-    page.fill(state, ranges, |state, _, row: Proposal| {
+        .filter(|tenant| state.may_read(Space::Pending, tenant));
+    let ranges = readable.map(|tenant| whole(Space::Pending, tenant)).collect();
+    let mut page = Page::new(state, Space::Pending, 0, "")?;
+    page.fill(state, ranges, |state, _, row: PendingRule| {
         let is_open = row.expires_ms > state.now_ms && meets(scope, row.rule.scope.as_str());
         if is_open && matches(&row.rule, subject) { state.pending(&row).map(Some) } else { Ok(None) }
     })?;
@@ -135,22 +138,14 @@ fn why_no_rule(
     }
     let is_exact = |rule: &pb::Rule| rule.value == answer.value;
     if let Some(pending) = answer.pending_rules.iter().find(|pending| pending.rule.iter().any(is_exact)) {
-        return Ok(format!("its rule is only proposed ({}); see `cybermesh rule approve`", pending.held));
+        return Ok(format!("its rule is pending ({}); see `cybermesh rule approve`", pending.held));
     }
-    // The rule of the joint score can bind a single tenant.
     let tenant = scope.map(tenant_of);
-    match scored.and_then(|scored| scored.row.rule.as_ref()).zip(tenant) {
-        Some((bound, tenant)) if binds(bound.as_str(), tenant) => {}
-        Some((_, ALL_TENANTS)) => return Ok("the automatic rule applies to only one tenant".into()),
-        Some(_) => return Ok("the automatic rule applies to another tenant".into()),
-        None => {}
-    }
-    if Protected::new(&state.genesis.protected).covers(subject) {
-        return Ok("the subject is protected".into());
-    }
-
     let only = state.only_tenant();
     let policies = state.in_force(tenant.or(scored.map(|scored| scored.tenant.as_str())).unwrap_or(&only))?;
+    if policies.protects(subject) {
+        return Ok("the subject is protected".into());
+    }
     if let Some(found) =
         policies.policies.iter().find(|running| running.is_enabled() && running.spares(subject))
     {
@@ -160,38 +155,17 @@ fn why_no_rule(
             found.revision.number
         ));
     }
-    if tenant == Some(ALL_TENANTS) && state.parameters()?.shared_findings == 0 {
-        return Ok("only an operator makes a rule for all tenants, because each tenant has its own score (shared_findings is 0)".into());
+    if tenant == Some(ALL_TENANTS) {
+        return Ok("only an operator makes a rule for all tenants".into());
     }
-    let missing = missing_condition(state, answer.scores.first(), &policies, subject)?;
-    Ok(format!("no operator and no policy blocks the subject now, and {missing}"))
-}
-
-/// Names the first condition of a rule from the score that the subject does not meet.
-fn missing_condition(
-    state: &mut State<'_>,
-    score: Option<&pb::Score>,
-    policies: &InForce,
-    subject: &Subject,
-) -> Result<String, Error> {
-    let parameters = state.parameters()?;
-    let Some((thresholds, _)) = policies.score(&parameters, subject) else {
-        return Ok("a policy has turned the score off".into());
-    };
-    let needed = format!("a rule from the score needs a score of {}", format_bp(thresholds.deny));
-    let Some(score) = score else { return Ok(format!("this client can read no finding about it; {needed}")) };
-    let agreed = score.corroboration.unwrap_or_default();
-    Ok(if u64::from(score.score_bp) < thresholds.deny {
-        needed
-    } else if !agreed.alone && u64::from(agreed.points) < agreed.needed {
-        format!("too few producers agree: {agreed}")
-    } else {
-        format!(
-            "only a new finding or verdict creates a rule from the score, and only while its scope has fewer than {} \
-             automatic rules (rules_max)",
-            parameters.rules_max
-        )
-    })
+    let enabled = policies.policies.iter().filter(|running| running.is_enabled());
+    if !enabled.flat_map(|running| &running.policy().clauses).any(|clause| clause.action.has_trigger()) {
+        return Ok(
+            "no operator blocks the subject, and no enabled policy makes rules; see `cybermesh policy add`"
+                .into(),
+        );
+    }
+    Ok("no operator and no policy blocks the subject now".into())
 }
 
 /// The winners among the rules that match a subject, in one scope and below it.
@@ -247,6 +221,7 @@ fn winner<'a>(rules: &[&'a RuleRow], path: Option<&str>, now_ms: u64) -> Option<
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_model::rows::Origin;
     use cybermesh_proto::Height;
     use cybermesh_proto::wire::{Blob, List, Text};
 
@@ -315,7 +290,7 @@ mod tests {
 
     #[test]
     fn kill_switch_suspends_only_the_automatic_rules_that_share_agents_with_it() {
-        let automatic = |scope| RuleRow { origin: Origin::Score, ..rule(RuleAction::Deny, scope, 100, 20) };
+        let automatic = |scope| RuleRow { origin: Origin::Policy, ..rule(RuleAction::Deny, scope, 100, 20) };
         let (own, foreign) = (automatic("acme"), automatic("globex"));
         let requested = rule(RuleAction::Deny, "acme", 100, 20);
         let [edge, everywhere] = ["acme/edge", "*"].map(|scope| rule(RuleAction::Suspend, scope, 0, 15));

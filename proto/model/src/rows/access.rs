@@ -68,11 +68,6 @@ pub fn effective_permissions(roles: &BTreeMap<String, RoleRow>) -> BTreeMap<Stri
     }
 }
 
-/// The size limit of a role that inherits from 8 roles with names of 64 bytes.
-const ROLE_BYTES: usize = 1024;
-/// The size limit of 32 grants of about 420 bytes each.
-const PRINCIPAL_BYTES: usize = 16 * 1024;
-
-row!(RoleRow, Roles, "role row", ROLE_BYTES);
-row!(PrincipalRow, Principals, "principal row", PRINCIPAL_BYTES);
-row!(RightsRevision, RightsRevision, "rights revision row", 16);
+row!(RoleRow, Roles, "role row");
+row!(PrincipalRow, Principals, "principal row");
+row!(RightsRevision, RightsRevision, "rights revision row");

@@ -100,12 +100,10 @@ pub struct AgentClock {
 }
 
 /// The size limit of 16 attributes of 288 bytes, a path and two keys.
-const PEER_BYTES: usize = 6 * 1024;
-/// The size limit of a record, and 16 failures of 448 bytes.
-const AGENT_BYTES: usize = 16 * 1024;
+pub const PEER_BYTES_MAX: usize = 6 * 1024;
 
-row!(TicketRow, Tickets, "ticket row", 320);
-row!(Peer, Peers, "peer row", PEER_BYTES);
-row!(AgentRow, Agents, "agent row", AGENT_BYTES);
-row!(AgentDue, AgentDue, "agent due row", 256);
-row!(AgentClock, AgentClock, "agent clock row", 32);
+row!(TicketRow, Tickets, "ticket row");
+row!(Peer, Peers, "peer row");
+row!(AgentRow, Agents, "agent row");
+row!(AgentDue, AgentDue, "agent due row");
+row!(AgentClock, AgentClock, "agent clock row");

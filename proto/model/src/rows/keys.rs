@@ -8,7 +8,7 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::scope::{prefixes, tenant_of};
 use cybermesh_proto::state_proof::{scope_of, subtree_of};
-use cybermesh_proto::{Epoch, Height, ItemId, Kid};
+use cybermesh_proto::{Digest, Epoch, Height, ItemId, Kid};
 use smallvec::SmallVec;
 
 use super::{Account, Origin, RuleRow, Space, TicketRow};
@@ -116,6 +116,11 @@ pub fn by_kid(space: Space, kid: &Kid) -> Key {
     key_of(space, &[kid.0.as_bytes()])
 }
 
+/// Works like [`by_kid`], for the lookups of each finding.
+pub fn inline_by_kid(space: Space, kid: &Kid) -> InlineKey {
+    inline(space, ALL_TENANTS, &[kid.0.as_bytes()])
+}
+
 /// Returns the key of a role, a principal or a tenant.
 #[must_use]
 pub fn by_name(space: Space, name: &str) -> Key {
@@ -161,7 +166,7 @@ pub fn marks(producer: ProducerId<'_>, stream: u32, group: u64) -> Key {
     )
 }
 
-/// Returns the key of a subject's score. The scope is a tenant, or `*` for the joint score.
+/// Returns the key of a subject's row in a tenant.
 #[must_use]
 pub fn score(scope: &str, subject: &Subject) -> Key {
     inline_score(scope, subject).to_vec()
@@ -178,21 +183,10 @@ pub fn parts_of_score(key: &[u8]) -> Option<[&str; 3]> {
     Some([parts.next()?, parts.next()?, parts.next()?])
 }
 
-/// Returns the key of a rule. A score has one rule for a scope, whatever its action.
+/// Returns the key of a rule.
 #[must_use]
 pub fn rule(subject: &Subject, scope: &str, origin: Origin, action: u8) -> Key {
-    match origin {
-        Origin::Score => automatic_rule(subject, scope),
-        Origin::Requested | Origin::Policy => {
-            about(Space::Rules, scope, subject, &[0, origin.into(), action])
-        }
-    }
-}
-
-/// Returns the key of the score's rule that binds a scope.
-#[must_use]
-pub fn automatic_rule(subject: &Subject, scope: &str) -> Key {
-    about(Space::Rules, scope, subject, &[0, Origin::Score.into()])
+    about(Space::Rules, scope, subject, &[0, origin.into(), action])
 }
 
 /// Returns the key of a requested rule.
@@ -209,18 +203,18 @@ impl RuleRow {
     }
 }
 
-/// Returns the range of the proposals for one subject, scope and action.
+/// Returns the range of the pending rules for one subject, scope and action.
 #[must_use]
-pub fn proposals(subject: &Subject, scope: &str, action: u8) -> Bounds {
+pub fn pending_rules(subject: &Subject, scope: &str, action: u8) -> Bounds {
     let name = sha256(&[&requested_rule(subject, scope, action)]);
-    let bound = |end| scoped(Space::Proposals, tenant_of(scope), &[name.as_bytes(), &[end]]);
+    let bound = |end| scoped(Space::Pending, tenant_of(scope), &[name.as_bytes(), &[end]]);
     (bound(0), bound(1))
 }
 
-/// Returns the key under which a rule is proposed. Operators, the score and each policy have one key each.
+/// Returns the key under which a rule is proposed. Operators and each policy have one key each.
 #[must_use]
-pub fn proposal(rule: &RuleRow) -> Key {
-    let mut key = proposals(&rule.subject, rule.scope.as_str(), rule.action.into()).0;
+pub fn pending(rule: &RuleRow) -> Key {
+    let mut key = pending_rules(&rule.subject, rule.scope.as_str(), rule.action.into()).0;
     key.push(rule.origin.into());
     if let (Origin::Policy, Some(cause)) = (rule.origin, &rule.cause) {
         key.extend(cause.policy.to_string().bytes());
@@ -244,6 +238,24 @@ pub fn reader(tenant: &str, name: &str) -> Key {
 #[must_use]
 pub fn activity(tenant: &str, policy: &PolicyId) -> Key {
     of_policy(Space::Activity, tenant, policy)
+}
+
+/// Returns the key of a budget. `part` names a family or a /48.
+#[must_use]
+pub fn budget(tenant: &str, policy: &PolicyId, holders: &[Kid], part: &str) -> Key {
+    let mut key = [&of_policy(Space::Budgets, tenant, policy), &[0][..], part.as_bytes(), &[0]].concat();
+    key.extend(holders.iter().flat_map(|kid| kid.0.as_bytes()));
+    key
+}
+
+/// Returns the key of the marker of a stream's commands about one target.
+#[must_use]
+pub fn marker(producer: ProducerId<'_>, stream: u32, target: &Digest) -> Key {
+    scoped(
+        Space::Markers,
+        producer.tenant,
+        &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), target.as_bytes()],
+    )
 }
 
 /// Returns the key of an account's usage.
@@ -458,7 +470,7 @@ mod tests {
     #[test]
     fn a_key_begins_with_its_space_and_scope() {
         let eve = Subject::parse("user", "eve").unwrap();
-        for key in [score("acme", &eve), automatic_rule(&eve, "acme"), requested_rule(&eve, "acme", 3)] {
+        for key in [score("acme", &eve), requested_rule(&eve, "acme", 3)] {
             assert_eq!(scope_of(&key), Some("acme"));
         }
         assert_eq!(subtree_of(&score("acme", &eve)), Some(subtree(Space::Subjects, "acme").as_slice()));

@@ -101,10 +101,7 @@ pub struct Reported {
     pub log_size: Option<u64>,
 }
 
-/// The size limit of two frontiers with at most 64 hashes each.
-const LOGS_BYTES: usize = 8 * 1024;
-
-row!(Logs, Logs, "logs row", LOGS_BYTES);
-row!(Heads, Heads, "heads row", 64 * 1024);
-row!(RecentRoots, Recent, "recent row", 128);
-row!(Reported, Reported, "reported row", 64);
+row!(Logs, Logs, "logs row");
+row!(Heads, Heads, "heads row");
+row!(RecentRoots, Recent, "recent row");
+row!(Reported, Reported, "reported row");

@@ -6,6 +6,7 @@
 mod access;
 mod agent;
 pub mod keys;
+mod limits;
 mod log;
 mod name;
 mod policy;
@@ -14,159 +15,126 @@ mod rule;
 mod stream;
 
 pub use access::{PrincipalRow, RightsRevision, RoleRow, effective_permissions};
-pub use agent::{Acknowledgement, AgentClock, AgentDue, AgentRow, Peer, STEPS_MAX, TicketRow};
+pub use agent::{
+    Acknowledgement, AgentClock, AgentDue, AgentRow, PEER_BYTES_MAX, Peer, STEPS_MAX, TicketRow,
+};
+pub use cybermesh_proto::genesis::Groups;
 pub use keys::{Key, ProducerId};
+pub use limits::{Budget, Conduct, Room, Slots, Used};
 pub use log::{Heads, LogRow, Logs, RecentRoots, Reported};
 pub use name::RowName;
 pub use policy::{Account, Activity, Meter, Mode, Policies, Review, Revision, Usage};
 pub use registry::{
-    Administrators, Conduct, EpochRow, Groups, KeyListRow, KeyPart, KeyRow, Offense, Redriven,
-    SeenTransaction, Tenant, Terms, ValidatorQuarantine,
+    Administrators, EpochRow, KeyListRow, KeyPart, KeyRow, Offense, Redriven, SeenTransaction, Tenant, Terms,
+    ValidatorQuarantine,
 };
-pub use rule::{Cause, Due, Held, Origin, Proposal, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow};
+pub use rule::{
+    Cause, Due, Held, Marker, Origin, PendingRule, RULE_BYTES_MAX, RuleAction, RuleCounts, RuleRow,
+    SCOPES_MAX, ScopeRow,
+};
 pub use stream::USERS_MAX;
 pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, STREAMS_MAX, Stream};
 
+use cybermesh_proto::numbered;
 use cybermesh_proto::wire::{Wire, decode_canonical};
 
 use crate::view::{View, ViewError};
 
-/// The key spaces, one for each row type. The number of a space is never reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[repr(u8)]
-pub enum Space {
-    /// The execution parameters.
-    Parameters = 1,
-    /// Validator sets by epoch.
-    Epochs = 2,
-    /// Administrator sets, by start height.
-    Administrators = 3,
-    /// Registered keys.
-    Keys = 4,
-    /// The key lists of registered keys.
-    KeyLists = 5,
-    /// Every public key that is or was in use, by its hash.
-    KeyParts = 6,
-    /// The conduct and stream count of each producer.
-    Conduct = 7,
-    /// Streams of producers.
-    Streams = 8,
-    /// The bitmaps of used sequence numbers.
-    Chunks = 9,
-    /// Scores of subjects, by scope.
-    Subjects = 10,
-    /// Active rules.
-    Rules = 11,
-    /// Rule expiries, in time order.
-    Due = 12,
-    /// Validators in quarantine.
-    Quarantines = 13,
-    /// Recorded offenses of validators.
-    Offenses = 14,
-    /// Governance transactions with a final outcome, by their last valid height.
-    Seen = 15,
-    /// The redrive state of sequence numbers.
-    Redriven = 16,
-    /// The newest sequence numbers of the outbound partitions, by topic.
-    Heads = 17,
-    /// Frontiers of history and audit log.
-    Logs = 18,
-    /// Roots of the newest heights.
-    Recent = 19,
-    /// The newest log report of each validator.
-    Reported = 21,
-    /// The id prefixes of the events that used recent sequence numbers.
-    Marks = 24,
-    /// Roles, by name.
-    Roles = 25,
-    /// Principals with their grants, by name.
-    Principals = 26,
-    /// The number of changes of roles and principals.
-    RightsRevision = 27,
-    /// The names of the tenants.
-    Tenants = 28,
-    /// The number of rules of each tenant.
-    RuleCounts = 29,
-    /// The hash of all decided signatures and nonces.
-    Secret = 30,
-    /// The paths of each tenant that have rules.
-    Scopes = 31,
-    /// The tickets of each tenant, by key id.
-    Tickets = 32,
-    /// The agents of each tenant, by path.
-    Agents = 33,
-    /// The records of each ticket's agents, by path.
-    Peers = 34,
-    /// The deadlines of agents, in time order.
-    AgentDue = 35,
-    /// The clock of these deadlines.
-    AgentClock = 36,
-    /// The policies of each tenant, in one row.
-    Policies = 37,
-    /// All revisions of the policies of each tenant, by number.
-    Revisions = 38,
-    /// What each policy has done for each tenant.
-    Activity = 39,
-    /// The usage of quotas.
-    Usage = 40,
-    /// Proposed rules.
-    Proposals = 41,
-    /// The position of the review that follows a change of policies.
-    Review = 42,
-    /// The readers of each tenant with their public keys, by name.
-    Readers = 43,
+numbered! {
+    /// The key spaces, one for each row type. The number of a space is never reused.
+    Space {
+        /// The execution parameters.
+        Parameters = 1 "parameters",
+        /// Validator sets by epoch.
+        Epochs = 2 "epochs",
+        /// Administrator sets, by start height.
+        Administrators = 3 "administrators",
+        /// Registered keys.
+        Keys = 4 "keys",
+        /// The key lists of registered keys.
+        KeyLists = 5 "key lists",
+        /// Every public key that is or was in use, by its hash.
+        KeyParts = 6 "key parts",
+        /// The conduct and stream count of each producer.
+        Conduct = 7 "conduct",
+        /// Streams of producers.
+        Streams = 8 "streams",
+        /// The bitmaps of used sequence numbers.
+        Chunks = 9 "chunks",
+        /// The entries and counters of subjects.
+        Subjects = 10 "subjects",
+        /// Active rules.
+        Rules = 11 "rules",
+        /// Expiries, in time order.
+        Due = 12 "due",
+        /// Validators in quarantine.
+        Quarantines = 13 "quarantines",
+        /// Recorded offenses of validators.
+        Offenses = 14 "offenses",
+        /// Governance transactions with a final outcome, by their last valid height.
+        Seen = 15 "seen",
+        /// The redrive state of sequence numbers.
+        Redriven = 16 "redriven",
+        /// The newest sequence numbers of the outbound partitions, by topic.
+        Heads = 17 "heads",
+        /// Frontiers of history and audit log.
+        Logs = 18 "logs",
+        /// Roots of the newest heights.
+        Recent = 19 "recent",
+        /// The newest log report of each validator.
+        Reported = 21 "reported",
+        /// The id prefixes of the events that used recent sequence numbers.
+        Marks = 24 "marks",
+        /// Roles, by name.
+        Roles = 25 "roles",
+        /// Principals with their grants, by name.
+        Principals = 26 "principals",
+        /// The number of changes of roles and principals.
+        RightsRevision = 27 "rights revision",
+        /// The names of the tenants.
+        Tenants = 28 "tenants",
+        /// The number of rules of each tenant.
+        RuleCounts = 29 "rule counts",
+        /// The hash of all decided signatures and nonces.
+        Secret = 30 "secret",
+        /// The paths of each tenant that have rules.
+        Scopes = 31 "scopes",
+        /// The tickets of each tenant, by key id.
+        Tickets = 32 "tickets",
+        /// The agents of each tenant, by path.
+        Agents = 33 "agents",
+        /// The records of each ticket's agents, by path.
+        Peers = 34 "peers",
+        /// The deadlines of agents, in time order.
+        AgentDue = 35 "agent due",
+        /// The clock of these deadlines.
+        AgentClock = 36 "agent clock",
+        /// The policies of each tenant, in one row.
+        Policies = 37 "policies",
+        /// All revisions of the policies of each tenant, by number.
+        Revisions = 38 "revisions",
+        /// What each policy has done for each tenant.
+        Activity = 39 "activity",
+        /// The usage of quotas.
+        Usage = 40 "usage",
+        /// Pending rules.
+        Pending = 41 "pending",
+        /// The position of the review that follows a change of policies.
+        Review = 42 "review",
+        /// The readers of each tenant with their public keys, by name.
+        Readers = 43 "readers",
+        /// The newest command of each key and stream about a rule or an event.
+        Markers = 44 "markers",
+        /// The recent rules of each policy and key.
+        Budgets = 45 "budgets",
+    }
 }
 
 impl Space {
-    /// All spaces, ascending.
-    pub const ALL: [Self; 40] = [
-        Self::Parameters,
-        Self::Epochs,
-        Self::Administrators,
-        Self::Keys,
-        Self::KeyLists,
-        Self::KeyParts,
-        Self::Conduct,
-        Self::Streams,
-        Self::Chunks,
-        Self::Subjects,
-        Self::Rules,
-        Self::Due,
-        Self::Quarantines,
-        Self::Offenses,
-        Self::Seen,
-        Self::Redriven,
-        Self::Heads,
-        Self::Logs,
-        Self::Recent,
-        Self::Reported,
-        Self::Marks,
-        Self::Roles,
-        Self::Principals,
-        Self::RightsRevision,
-        Self::Tenants,
-        Self::RuleCounts,
-        Self::Secret,
-        Self::Scopes,
-        Self::Tickets,
-        Self::Agents,
-        Self::Peers,
-        Self::AgentDue,
-        Self::AgentClock,
-        Self::Policies,
-        Self::Revisions,
-        Self::Activity,
-        Self::Usage,
-        Self::Proposals,
-        Self::Review,
-        Self::Readers,
-    ];
-
     /// Returns the space of a key or of a subtree id.
     #[must_use]
     pub fn of(key: &[u8]) -> Option<Self> {
-        let number = *key.first()?;
-        Self::ALL.into_iter().find(|space| *space as u8 == number)
+        Self::try_from(*key.first()?).ok()
     }
 }
 
@@ -176,12 +144,13 @@ pub trait Row: Wire + Clone + PartialEq + Sync {
     const SPACE: Space;
 }
 
-/// Declares a row: its space, its name, its largest size.
+/// Declares a row with its space and its name. All rows share the limit that the tree checks at each write, so no
+/// written row is too large to be read.
 macro_rules! row {
-    ($type:ty, $space:ident, $name:literal, $bytes:expr) => {
+    ($type:ty, $space:ident, $name:literal) => {
         impl cybermesh_proto::wire::Wire for $type {
             const NAME: &'static str = $name;
-            const BYTES_MAX: usize = $bytes;
+            const BYTES_MAX: usize = cybermesh_proto::limits::STATE_VALUE_BYTES_MAX;
         }
         impl crate::rows::Row for $type {
             const SPACE: crate::rows::Space = crate::rows::Space::$space;
@@ -189,10 +158,6 @@ macro_rules! row {
     };
 }
 pub(crate) use row;
-
-impl Row for crate::score::ScoreRow {
-    const SPACE: Space = Space::Subjects;
-}
 
 impl Row for cybermesh_proto::reader::Reader {
     const SPACE: Space = Space::Readers;

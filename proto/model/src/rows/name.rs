@@ -31,8 +31,8 @@ pub enum RowName {
 }
 
 impl RowName {
-    /// Parses a row name, or returns `None` if the name is invalid. A conduct, a stream and a reader need their tenant,
-    /// and a subject without a tenant means the joint score.
+    /// Parses a row name, or returns `None` if the name is invalid. A subject, a conduct, a stream and a reader need
+    /// their tenant.
     pub fn parse(kind: &str, value: &str, tenant: Option<&str>) -> Option<Self> {
         let kid = || Digest::from_hex(value).map(Kid);
         let scope = tenant.unwrap_or(ALL_TENANTS).to_owned();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::limits::{POLICY_BYTES_MAX, STATE_KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::wire::Blob;
 use cybermesh_proto::{ItemId, Kid, numbered};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -10,10 +10,6 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use super::row;
 use crate::policy::{Invalid, Policy, PolicyId, Rate, check_totals};
 
-/// `max_blocks` is counted in slots of five minutes.
-const SLOT_MS: u64 = 300_000;
-/// The current slot and 12 earlier ones cover at least an hour.
-const EARLIER_SLOTS: u64 = 12;
 const NS_PER_MS: u64 = 1_000_000;
 
 numbered! {
@@ -80,26 +76,23 @@ impl Policies {
             current.insert(current.partition_point(|other| other.policy.id < revision.policy.id), revision);
         }
         check_totals(&Vec::from_iter(current.iter().map(|revision| &*revision.policy)))?;
-        let enabled = || current.iter().filter(|revision| revision.mode == Mode::Enabled);
-        let scores = enabled().filter(|revision| revision.policy.score.is_some()).count();
-        let weights = enabled().filter(|revision| revision.policy.weight.is_some()).count();
-        let problem = "another enabled policy of the tenant sets this field";
-        match (scores, weights) {
-            (2.., _) => Err(Invalid { field: "score", index: None, problem }),
-            (_, 2..) => Err(Invalid { field: "weight", index: None, problem }),
-            _ => Ok(Self { changes, current }),
+        let enabled = current.iter().filter(|revision| revision.mode == Mode::Enabled);
+        if enabled.filter(|revision| revision.policy.weight.is_some()).count() > 1 {
+            let problem = "another enabled policy of the tenant sets this field";
+            return Err(Invalid { field: "weight", index: None, problem });
         }
+        Ok(Self { changes, current })
     }
 }
 
-/// What a policy has done for one tenant. The row with the empty policy name stands for the score.
+/// What a policy has done for one tenant.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct Activity {
     /// The policy.
     pub policy: PolicyId,
     /// The revision to which `matches` belongs. All other numbers continue across revisions.
     pub revision: u64,
-    /// The number of events that matched each policy rule.
+    /// The number of events that matched each clause.
     pub matches: Vec<u64>,
     /// The number of new rules.
     pub blocks: u64,
@@ -108,30 +101,8 @@ pub struct Activity {
     pub late: u64,
     /// The number of rules that were proposed, because their prefix was too wide.
     pub too_wide: u64,
-    /// The number of rules that were proposed, because `max_blocks` was reached.
+    /// The number of rules that were proposed, because a budget was used up.
     pub too_many: u64,
-    /// The slots of the last hour that had new rules, each with the number of these rules.
-    pub recent: Vec<(u64, u32)>,
-}
-
-impl Activity {
-    /// Returns the number of new rules in the last 60 to 65 minutes.
-    #[must_use]
-    pub fn recent_blocks(&self, now_ms: u64) -> u32 {
-        let oldest = (now_ms / SLOT_MS).saturating_sub(EARLIER_SLOTS);
-        self.recent.iter().filter(|(slot, _)| *slot >= oldest).map(|(_, blocks)| blocks).sum()
-    }
-
-    /// Counts a new rule.
-    pub fn add_block(&mut self, now_ms: u64) {
-        let now = now_ms / SLOT_MS;
-        self.blocks = self.blocks.saturating_add(1);
-        self.recent.retain(|(slot, _)| slot.saturating_add(EARLIER_SLOTS) >= now);
-        match self.recent.last_mut() {
-            Some((slot, blocks)) if *slot == now => *blocks = blocks.saturating_add(1),
-            _ => self.recent.push((now, 1)),
-        }
-    }
 }
 
 /// The holder of a usage: one quota of a policy, and one key if the quota is for each producer.
@@ -248,12 +219,12 @@ fn scale(value: u64, times: u64, by: u64) -> u64 {
 /// The position of the search for automatic rules that a change of policies has made obsolete.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Review {
-    /// The lowest key of a rule or proposal that has not been looked at.
+    /// The lowest key of a rule or pending rule that has not been looked at.
     pub from: Blob<STATE_KEY_BYTES_MAX>,
 }
 
-row!(Policies, Policies, "policies row", POLICY_BYTES_MAX + 8 * 1024);
-row!(Revision, Revisions, "revision row", POLICY_BYTES_MAX + 512);
-row!(Activity, Activity, "activity row", 2048);
-row!(Usage, Usage, "usage row", 512);
-row!(Review, Review, "review row", 1024);
+row!(Policies, Policies, "policies row");
+row!(Revision, Revisions, "revision row");
+row!(Activity, Activity, "activity row");
+row!(Usage, Usage, "usage row");
+row!(Review, Review, "review row");

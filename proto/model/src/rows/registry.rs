@@ -3,11 +3,9 @@
 use cybermesh_proto::consensus::ValidatorSet;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::event_type::is_covered;
-use cybermesh_proto::genesis::{Reach, Role};
+use cybermesh_proto::genesis::{Groups, Reach, Role};
 use cybermesh_proto::keys::KeyList;
-use cybermesh_proto::limits::{
-    ADMINISTRATORS_MAX, EVENT_TEXT_MAX, GROUPS_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX,
-};
+use cybermesh_proto::limits::{ADMINISTRATORS_MAX, EVENT_TEXT_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
 use cybermesh_proto::wire::{Fixed, List, Text};
 use cybermesh_proto::{Height, ItemId};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -28,14 +26,11 @@ pub struct Terms {
     pub demand: Demand,
     /// The weight factor of the key's findings, in basis points.
     pub standing_bp: u16,
-    /// The key's authority to deny without corroboration and to request rules for other tenants.
+    /// The key's authority to request rules for other tenants.
     pub reach: Reach,
     /// The groups by which policies know the key.
     pub groups: Groups,
 }
-
-/// The groups of a key, ascending.
-pub type Groups = List<Text<NAME_BYTES_MAX>, GROUPS_MAX>;
 
 impl Terms {
     /// Returns whether the key may sign events of this type.
@@ -59,6 +54,8 @@ pub struct KeyRow {
     pub terms: List<Terms, TERMS_MAX>,
     /// The first height at which the key is no longer valid.
     pub end: Option<Height>,
+    /// Whether the key was revoked as stolen, so that its past events no longer count.
+    pub stolen: bool,
 }
 
 impl KeyRow {
@@ -89,23 +86,6 @@ pub struct KeyPart {
 pub struct Tenant {
     /// The tenant's name.
     pub name: Text<NAME_BYTES_MAX>,
-}
-
-/// The track record of a producer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Conduct {
-    /// The conduct in basis points. Conduct starts at 10,000, and verdicts change it.
-    pub bp: u16,
-    /// A flag that is 1 while an automatic rule quarantines the producer.
-    pub quarantined: u8,
-    /// The number of streams that the producer has started.
-    pub streams: u16,
-}
-
-impl Default for Conduct {
-    fn default() -> Self {
-        Self { bp: 10_000, quarantined: 0, streams: 0 }
-    }
 }
 
 /// The administrator set that takes effect at a given height.
@@ -166,21 +146,13 @@ pub struct Redriven {
     pub applied: u8,
 }
 
-/// The size limit of four terms with 64 types of 256 bytes each.
-const KEY_BYTES: usize = 80 * 1024;
-/// The size limit of 16 hybrid key lists.
-const ADMINISTRATORS_BYTES: usize = 128 * 1024;
-/// The size limit of 128 validators of 3.4 KB each, plus two numbers.
-const EPOCH_BYTES: usize = 513 * 1024;
-
-row!(KeyRow, Keys, "key row", KEY_BYTES);
-row!(KeyListRow, KeyLists, "key list row", 16 * 1024);
-row!(KeyPart, KeyParts, "key part row", 16);
-row!(Tenant, Tenants, "tenant row", 80);
-row!(Conduct, Conduct, "conduct row", 16);
-row!(Administrators, Administrators, "administrators row", ADMINISTRATORS_BYTES);
-row!(EpochRow, Epochs, "epoch row", EPOCH_BYTES);
-row!(ValidatorQuarantine, Quarantines, "quarantine row", 256);
-row!(Offense, Offenses, "offense row", 16);
-row!(SeenTransaction, Seen, "seen row", 16);
-row!(Redriven, Redriven, "redriven row", 16);
+row!(KeyRow, Keys, "key row");
+row!(KeyListRow, KeyLists, "key list row");
+row!(KeyPart, KeyParts, "key part row");
+row!(Tenant, Tenants, "tenant row");
+row!(Administrators, Administrators, "administrators row");
+row!(EpochRow, Epochs, "epoch row");
+row!(ValidatorQuarantine, Quarantines, "quarantine row");
+row!(Offense, Offenses, "offense row");
+row!(SeenTransaction, Seen, "seen row");
+row!(Redriven, Redriven, "redriven row");

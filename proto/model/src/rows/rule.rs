@@ -1,18 +1,27 @@
 //! The rows for rules and their expiries.
 
+use std::collections::BTreeSet;
+
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
+use cybermesh_proto::message::pb::control::v1::RuleCause;
 use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::{Blob, List, Text, encode_canonical};
 use cybermesh_proto::{Digest, Height, ItemId, Kid, numbered};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use super::limits::Room;
 use super::row;
+use crate::condition::Score;
 use crate::policy::PolicyId;
 use crate::subject::Subject;
 
-/// The maximum number of events that a rule cites, one for each of the strongest producers.
+/// The maximum number of events that a rule cites.
 pub const RESTS_ON_MAX: usize = 16;
+/// A cause names the keys of up to 100 counts, 8 entries and the event.
+const KEYS_MAX: usize = 109;
+/// The row of a rule has at most 6 KiB, most of which are these keys.
+pub const RULE_BYTES_MAX: usize = 6 * 1024;
 
 /// A tenant has rules for at most 10,000 paths, because a join and a list of all rules need a request for each.
 pub const SCOPES_MAX: u64 = 10_000;
@@ -34,30 +43,46 @@ numbered! {
 numbered! {
     /// The cause of a rule.
     Origin {
-        /// The subject's score triggered the rule.
-        Score = 1 "score",
         /// An operator requested or approved the rule.
         Requested = 2 "requested",
-        /// A policy rule made the rule.
+        /// A clause made the rule.
         Policy = 3 "policy",
     }
 }
 
 numbered! {
-    /// The reason why a rule is only proposed.
+    /// The reason why a rule is pending.
     Held {
-        /// The policy rule has the action `propose`.
+        /// The clause has the action `propose`.
         Policy = 1 "proposed by its policy",
         /// The policy is a shadow.
         Shadow = 2 "shadow",
         /// An automatic rule is wider than /24 (IPv6: /64).
         TooWide = 3 "too wide",
-        /// The policy or the score has made `max_blocks` rules in the last hour.
+        /// The key has had `max_blocks` rules of this family from the policy in the last hour.
         TooMany = 4 "beyond max_blocks",
         /// An operator's rule waits for a second operator.
         Approval = 5 "needs a second operator",
-        /// The lift of an operator's `allow` waits for a second operator. The proposal's `by` is the key that asked.
+        /// The lift of an operator's `allow` waits for a second operator. The pending rule's `by` is the key that asked.
         Lift = 6 "lift needs a second operator",
+        /// The key has had 16 rules in this /48 from the policy in the last hour.
+        Crowded = 7 "too many in one /48",
+        /// The policy's `propose_if` holds.
+        Doubted = 8 "propose_if holds",
+    }
+}
+
+impl Held {
+    /// Returns whether a limit holds back a rule that its policy wants.
+    #[must_use]
+    pub const fn is_limit(self) -> bool {
+        matches!(self, Self::TooWide | Self::TooMany | Self::Crowded)
+    }
+
+    /// Returns whether the pending rule counts in its keys' conduct. A doubted key must not clear itself by a flood.
+    #[must_use]
+    pub const fn affects_conduct(self) -> bool {
+        !matches!(self, Self::Shadow | Self::Doubted)
     }
 }
 
@@ -86,57 +111,97 @@ pub struct RuleRow {
     pub made_ms: u64,
     /// The expiry time, in ms.
     pub expires_ms: u64,
-    /// The human-readable reason, in UTF-8.
+    /// The operator's words, in UTF-8. A rule with a cause has none.
     pub reason: Blob<VALUE_BYTES_MAX>,
-    /// The events that caused the rule, heaviest first.
+    /// The events that caused the rule.
     pub rests_on: List<ItemId, RESTS_ON_MAX>,
     /// The operator that requested the rule.
     pub by: Option<Kid>,
     /// The height from which the rule has stood. The renewal of an automatic rule keeps it.
     pub height: Height,
-    /// The policy rule that made or proposed the rule.
+    /// The clause that made or proposed the rule.
     pub cause: Option<Cause>,
 }
 
-impl RuleRow {
-    /// Returns the time at which a block ends or renews the rule. A score's rule is renewed halfway, so that agents see
-    /// no gap.
-    #[must_use]
-    pub const fn due_ms(&self) -> u64 {
-        match self.origin {
-            Origin::Score => self.made_ms.midpoint(self.expires_ms),
-            Origin::Requested | Origin::Policy => self.expires_ms,
-        }
-    }
-}
-
-/// The policy rule behind a rule.
+/// The offence behind a rule. Clients make a sentence of it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Cause {
     /// The policy.
     pub policy: PolicyId,
     /// The policy's revision.
     pub revision: u64,
-    /// The name of the policy rule.
-    pub rule: Text<NAME_BYTES_MAX>,
+    /// The name of the clause.
+    pub clause: Text<NAME_BYTES_MAX>,
     /// The number of counted events.
     pub count: u8,
+    /// Whether only events with different values were counted.
+    pub is_distinct: bool,
+    /// The time between the first and the last counted event.
+    pub span_ms: u64,
     /// The number of the subject's offence, from 1.
     pub offence: u32,
+    /// The subject's score, if the clause reads it.
+    pub score: Option<Score>,
+    /// Whether an operator had migrated the last event.
+    pub is_migrated: bool,
+    /// The number of events that the clause has cited. An approval adds its own event after them.
+    pub cited: u8,
+    /// The key of each of these events, in the same order, and then the keys of the other counts.
+    pub keys: List<Kid, KEYS_MAX>,
+    /// The key whose budget and room the rule takes.
+    pub payer: Kid,
+}
+
+impl RuleRow {
+    /// Returns the key that signed an event, if the rule's clause has cited that event.
+    #[must_use]
+    pub fn key_of_cited(&self, event: ItemId) -> Option<Kid> {
+        let cause = self.cause.as_ref()?;
+        let position = self.rests_on.iter().position(|cited| *cited == event)?;
+        cause.keys.get(position).copied().filter(|_| position < usize::from(cause.cited))
+    }
+
+    /// Returns the key whose budget and room an automatic rule takes.
+    #[must_use]
+    pub fn payer(&self) -> Option<Kid> {
+        self.cause.as_ref().filter(|_| self.origin == Origin::Policy).map(|cause| cause.payer)
+    }
+}
+
+impl From<&Cause> for RuleCause {
+    fn from(cause: &Cause) -> Self {
+        let score = cause.score.unwrap_or_default();
+        Self {
+            policy: cause.policy.to_string(),
+            revision: cause.revision,
+            clause: cause.clause.to_string(),
+            count: cause.count.into(),
+            offence: cause.offence,
+            distinct: cause.is_distinct,
+            span_ms: cause.span_ms,
+            score_bp: score.bp.into(),
+            producers: score.producers.into(),
+            migrated: cause.is_migrated,
+            keys: BTreeSet::from_iter(cause.keys.iter())
+                .iter()
+                .map(|kid| kid.0.as_bytes().to_vec())
+                .collect(),
+        }
+    }
 }
 
 /// A rule that binds no agent until an operator approves it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct Proposal {
+pub struct PendingRule {
     /// The rule as it would have been made.
     pub rule: RuleRow,
     /// The reason why it was not made.
     pub held: Held,
-    /// The time at which the proposal ends, in ms.
+    /// The time at which the pending rule ends, in ms.
     pub expires_ms: u64,
 }
 
-impl Proposal {
+impl PendingRule {
     /// Returns the id that an approval names: the SHA-256 of the row.
     #[must_use]
     pub fn id(&self) -> Digest {
@@ -147,22 +212,12 @@ impl Proposal {
 /// The number of rules that bind one tenant, or `*`. The row keeps the tenant's entry in the tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct RuleCounts {
-    /// The rules and proposals that scores and policies made.
-    pub automatic: u64,
-    /// The rules and proposals that operators requested for the tenant and its paths, without kill switches.
+    /// The rules and pending rules that policies made.
+    pub automatic: Room,
+    /// The rules and pending rules that operators requested for the tenant and its paths, without kill switches.
     pub requested: u64,
     /// The paths that have rules.
     pub scopes: u64,
-}
-
-impl RuleCounts {
-    /// Returns the count of the rules with this origin.
-    pub const fn of(&mut self, origin: Origin) -> &mut u64 {
-        match origin {
-            Origin::Score | Origin::Policy => &mut self.automatic,
-            Origin::Requested => &mut self.requested,
-        }
-    }
 }
 
 /// A path below a tenant that has rules.
@@ -179,12 +234,22 @@ pub struct ScopeRow {
 pub struct Due {
     /// The expiry time, in ms.
     pub at_ms: u64,
-    /// The key of the rule or proposal.
-    pub rule: Blob<512>,
+    /// The key of the row that expires.
+    pub key: Blob<512>,
 }
 
-row!(RuleRow, Rules, "rule row", 2048);
-row!(Proposal, Proposals, "proposal row", 2048);
-row!(RuleCounts, RuleCounts, "rule counts row", 32);
-row!(ScopeRow, Scopes, "scope row", 256);
-row!(Due, Due, "due row", 600);
+/// The newest command of one key and stream about one rule or event.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Marker {
+    /// The command's sequence number.
+    pub seq: u64,
+    /// The time by which all commands with lower numbers have expired.
+    pub expires_ms: u64,
+}
+
+row!(RuleRow, Rules, "rule row");
+row!(PendingRule, Pending, "pending rule row");
+row!(Marker, Markers, "marker row");
+row!(RuleCounts, RuleCounts, "rule counts row");
+row!(ScopeRow, Scopes, "scope row");
+row!(Due, Due, "due row");

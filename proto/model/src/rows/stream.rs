@@ -1,5 +1,6 @@
 //! The rows that track the used sequence numbers of a producer's streams.
 
+use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::{Fixed, List};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
@@ -132,6 +133,21 @@ const fn bit(offset: u64) -> u8 {
     1 << (offset & 7)
 }
 
-row!(Stream, Streams, "stream row", 640);
-row!(Marks, Marks, "marks row", 512);
-row!(Chunk, Chunks, "chunk row", 160);
+impl Marks {
+    /// Splits a sequence number into its group and its offset in the group.
+    #[must_use]
+    pub fn place(seq: u64) -> (u64, usize) {
+        let offset = seq.saturating_sub(1);
+        (offset / GROUP_SEQS, usize::try_from(offset % GROUP_SEQS).unwrap_or_default())
+    }
+
+    /// Returns the first four bytes of an event id.
+    #[must_use]
+    pub fn of(event: ItemId) -> u32 {
+        event.0.as_bytes().first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
+    }
+}
+
+row!(Stream, Streams, "stream row");
+row!(Marks, Marks, "marks row");
+row!(Chunk, Chunks, "chunk row");

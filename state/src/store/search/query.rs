@@ -15,7 +15,7 @@ pub const SLICE_BYTES: usize = 32 * 1024 * 1024;
 pub enum Table {
     /// The events with a final outcome, and the applied redrives.
     Events = 0,
-    /// The changes of rules and proposals.
+    /// The changes of rules and pending rules.
     Rules = 1,
 }
 

@@ -16,7 +16,7 @@ use crate::store::SEGMENTS;
 
 /// The kind of the subject, a space, and the subject in canonical form.
 const SUBJECT: Column = Column(0);
-/// Three numbers: the kind of the change, the action, and why a proposal is held or else 0.
+/// Three numbers: the kind of the change, the action, and why a pending rule is held or else 0.
 const CHANGE: Column = Column(1);
 /// The rule's row.
 const RULE: Column = Column(2);
@@ -74,9 +74,9 @@ pub fn about(subject: &Subject) -> Condition {
     Condition::one_of(SUBJECT, keys::covering(subject).iter().map(name_of))
 }
 
-/// Accepts the changes of rules, and the changes of the proposals of these tenants.
+/// Accepts the changes of rules, and the changes of the pending rules of these tenants.
 #[must_use]
-pub fn with_proposals_of(tenants: Vec<String>) -> Condition {
+pub fn with_pending_of(tenants: Vec<String>) -> Condition {
     Condition::new(CHANGE, move |tenant, change| {
         change.last() == Some(&0) || tenants.iter().any(|allowed| allowed == tenant)
     })

@@ -33,15 +33,15 @@ fn main() {
     let slow: Fill = |event, number| Event { created_at_ms: time_ms(number), ..for_typical(event, number) };
     let heavy: Fill = |event, number| for_worst(event, number, BEGIN_MS);
     for subjects in [u64::MAX, 10, BLOCK] {
-        row("20 typical rules", &[typical()], slow, subjects);
+        row("20 typical clauses", &[typical()], slow, subjects);
         row("the worst policy", &worst(TENANT, 1), heavy, subjects);
     }
-    row("20 rules without counters", &without_counters(vec![typical()]), slow, 10);
+    row("20 clauses without counters", &without_counters(vec![typical()]), slow, 10);
     row("the worst without counters", &without_counters(worst(TENANT, 1)), heavy, 10);
     row("16 worst policies", &worst(TENANT, 16), heavy, 10);
     row("16 of a tenant, 15 of `*`", &[worst(TENANT, 16), worst("*", 15)].concat(), heavy, 10);
     let mut eager = Policy { max_blocks: 1_000_000, ..typical() };
-    for trigger in eager.rules.iter_mut().filter_map(|rule| rule.trigger.as_mut()) {
+    for trigger in eager.clauses.iter_mut().filter_map(|clause| clause.trigger.as_mut()) {
         (trigger.count, trigger.within_ms, trigger.distinct) = (1, 0, None);
         trigger.for_ms = vec![30 * 86_400_000];
     }
@@ -50,8 +50,8 @@ fn main() {
 
 /// Keeps the conditions, and only counts their matches.
 fn without_counters(mut policies: Vec<Policy>) -> Vec<Policy> {
-    for rule in policies.iter_mut().flat_map(|policy| &mut policy.rules) {
-        (rule.action, rule.trigger) = (Action::Count, None);
+    for clause in policies.iter_mut().flat_map(|policy| &mut policy.clauses) {
+        (clause.action, clause.trigger) = (Action::Count, None);
     }
     policies
 }

@@ -46,7 +46,8 @@ impl Account {
                 types: List::new(types).unwrap(),
                 demand: Demand::AllKeys,
                 standing_bp: 10_000,
-                reach: Reach::default(),
+                reach: Reach::OwnTenant,
+                groups: List::default(),
             },
         }
     }
@@ -58,17 +59,17 @@ impl Account {
         self
     }
 
-    /// Lets the account deny without corroboration.
+    /// Puts the account into a group, which must follow its other groups in the alphabet.
     #[must_use]
-    pub fn denies_alone(mut self) -> Self {
-        self.key.reach.denies_alone = true;
+    pub fn in_group(mut self, group: &str) -> Self {
+        self.key.groups = List::truncated(self.key.groups.iter().cloned().chain(Text::new(group)));
         self
     }
 
     /// Lets the account request the rules of any tenant.
     #[must_use]
     pub fn all_tenants(mut self) -> Self {
-        self.key.reach.all_tenants = true;
+        self.key.reach = Reach::AllTenants;
         self
     }
 

@@ -1,7 +1,7 @@
 //! The attacks of a [random scenario](crate::scenario), and the operators' answers to the rules that follow.
 
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_model::rows::{Proposal, RuleRow, Space, decode};
+use cybermesh_model::rows::{PendingRule, RuleRow, Space, decode};
 use cybermesh_proto::Kid;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 
@@ -65,29 +65,29 @@ pub fn attacker(rng: &mut Rng) -> (&'static str, &'static str) {
     *rng.pick(&ATTACKERS)
 }
 
-/// Returns whether a key has made a present proposal.
+/// Returns whether a key has made a pending rule.
 #[must_use]
 pub fn has_proposed(fixture: &TestChain, kid: Kid) -> bool {
-    let rows = fixture.rows(Space::Proposals);
-    rows.iter().any(|(key, value)| decode::<Proposal>(key, value).unwrap().rule.by == Some(kid))
+    let rows = fixture.rows(Space::Pending);
+    rows.iter().any(|(key, value)| decode::<PendingRule>(key, value).unwrap().rule.by == Some(kid))
 }
 
-/// Turns an event into the approval of a present proposal, or into the lift of a present rule or proposal.
+/// Turns an event into the approval of a pending rule, or into the lift of a rule or pending rule.
 pub fn answer(rng: &mut Rng, fixture: &TestChain, mut event: Event) -> Option<Event> {
     let is_approval = rng.once_in(2);
-    let space = if is_approval || rng.once_in(4) { Space::Proposals } else { Space::Rules };
+    let space = if is_approval || rng.once_in(4) { Space::Pending } else { Space::Rules };
     let rows = fixture.rows(space);
     let (key, value) = rows.get(rng.index(rows.len().max(1)))?;
     let mut request = RuleRequest { reason: "reviewed".into(), ..RuleRequest::default() };
     let rule: RuleRow = if space == Space::Rules {
         decode(key, value).unwrap()
     } else {
-        let proposal: Proposal = decode(key, value).unwrap();
+        let pending: PendingRule = decode(key, value).unwrap();
         // A few approvals lack the id, and a few lifts have one.
         if is_approval != rng.once_in(20) {
-            request.proposal = proposal.id().as_bytes().to_vec();
+            request.pending = pending.id().as_bytes().to_vec();
         }
-        proposal.rule
+        pending.rule
     };
     (request.scope, request.action) = (rule.scope.as_str().into(), u8::from(rule.action).into());
     event.entity_kind = rule.subject.kind.as_str().into();

@@ -14,6 +14,7 @@ pub mod accounts;
 pub mod agents;
 pub mod attacks;
 mod bundling;
+mod campaigns;
 pub mod clock;
 pub mod fleet;
 pub mod golden;

@@ -8,6 +8,23 @@ use crate::chain::TestChain;
 use crate::items::governance;
 use crate::system_items::set_policy;
 
+/// A policy under which each strong finding of a key in the group `trusted` makes a rule for an hour.
+pub const TRUSTED: &str = r#"
+policy:
+  name: trusted
+  version: 1
+  tenant: "*"
+  rules:
+    - name: address
+      condition: subject.score >= 8000 && "trusted" in producer.groups && subject.kind in ["ip", "cidr"]
+      action: block
+      for: 1h
+    - name: other
+      condition: subject.score >= 8000 && "trusted" in producer.groups && !(subject.kind in ["ip", "cidr"])
+      action: quarantine
+      for: 1h
+"#;
+
 /// Compiles a valid policy file.
 #[must_use]
 pub fn compiled(yaml: &str) -> Policy {

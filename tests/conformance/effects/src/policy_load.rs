@@ -1,7 +1,7 @@
 //! The policies of the benchmarks, each with the events that make it work hardest.
 
 use cybermesh_model::condition::{Condition, Likeness, Node, NumberField, Operand, Order, TextField};
-use cybermesh_model::policy::{Action, Policy, PolicyId, PolicyRule, RULES_MAX, Trigger};
+use cybermesh_model::policy::{Action, CLAUSES_MAX, Clause, Policy, PolicyId, Trigger};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::limits::LABELS_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, Label};
@@ -11,7 +11,7 @@ use crate::load::TENANT;
 
 const SERVICES: usize = 20;
 
-/// Returns a policy of 20 policy rules with five tests and a counter each. Every fifth counts distinct values.
+/// Returns a policy of 20 clauses with five tests and a counter each. Every fifth counts distinct values.
 #[must_use]
 pub fn typical() -> Policy {
     let mut text = format!("policy:\n  name: typical\n  version: 1.0.0\n  tenant: {TENANT}\n  rules:\n");
@@ -28,7 +28,7 @@ pub fn typical() -> Policy {
     cybermesh_policy::parse(&text).unwrap().policy
 }
 
-/// Labels an event so that one policy rule of [`typical`] counts it. A subject always attacks the same service.
+/// Labels an event so that one clause of [`typical`] counts it. A subject always attacks the same service.
 #[must_use]
 pub fn for_typical(event: Event, number: u64) -> Event {
     let service = event.entity_value.bytes().map(usize::from).sum::<usize>() % SERVICES;
@@ -40,8 +40,8 @@ pub fn for_typical(event: Event, number: u64) -> Event {
     Event { labels: labels.map(|(name, value)| Label { name: name.into(), value }).into(), ..event }
 }
 
-/// Returns `policies` policies that together reach the bounds of a tenant with the slowest tests. Each of their policy
-/// rules counts every event of [`for_worst`], and never fires.
+/// Returns `policies` policies that together reach the bounds of a tenant with the slowest tests. Each of their
+/// clauses counts every event of [`for_worst`], and never fires.
 #[must_use]
 pub fn worst(tenant: &str, policies: usize) -> Vec<Policy> {
     let policy = |number: usize| Policy {
@@ -50,7 +50,7 @@ pub fn worst(tenant: &str, policies: usize) -> Vec<Policy> {
             name: Text::new(&format!("{number:064}")).unwrap(),
         },
         never_block: (number..1600).step_by(policies).map(spared).collect(),
-        rules: (number..RULES_MAX).step_by(policies).map(worst_rule).collect(),
+        clauses: (number..CLAUSES_MAX).step_by(policies).map(worst_clause).collect(),
         ..Policy::defaults()
     };
     (0..policies).map(policy).collect()
@@ -60,8 +60,8 @@ fn spared(number: usize) -> Subject {
     Subject::parse("ip", &format!("44.0.{}.{}", number / 256, number % 256)).unwrap()
 }
 
-/// The first 16 policy rules also search a string and hash another.
-fn worst_rule(number: usize) -> PolicyRule {
+/// The first 16 clauses also search a string and hash another.
+fn worst_clause(number: usize) -> Clause {
     let is_heavy = number < 16;
     let label = |offset: usize| Operand::Label(label_name((number * 5 + offset) % LABELS_MAX));
     let mut nodes = vec![Node::All(15)];
@@ -77,7 +77,7 @@ fn worst_rule(number: usize) -> PolicyRule {
         within_ms: 1000,
         for_ms: vec![1000],
     };
-    PolicyRule {
+    Clause {
         name: Text::new(&format!("rule-{number}")).unwrap(),
         condition: Condition(nodes),
         require: None,

@@ -12,6 +12,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::encode_canonical;
 use serde_json::{Value, json};
 
+use crate::campaigns::policy_file;
 use crate::chain::TestChain;
 use crate::items::with_labels;
 use crate::policies::compiled;
@@ -49,6 +50,16 @@ const NUMBERS: [(&str, &[i64]); 7] = [
     ("producer.standing", &[0, 5000, 10_000]),
 ];
 
+/// The tests of the state, which `deny`, `ignore` and quotas cannot have.
+const STATE_TESTS: [&str; 6] = [
+    "subject.score >= 8000",
+    "subject.score > 2500",
+    "subject.producers >= 2",
+    "subject.producers == 0",
+    "producer.conduct < 10000",
+    "producer.conduct >= 5000",
+];
+
 const PREFIXES: [&str; 6] =
     ["198.51.100.0/24", "198.51.100.0/25", "198.0.0.0/8", "203.0.113.7/32", "2001:db8::/32", "0.0.0.0/0"];
 
@@ -64,7 +75,9 @@ pub struct Authors {
 impl Authors {
     /// Sets a new file, or changes the mode of a recent one. Some changes name a wrong revision.
     pub fn change(&mut self, rng: &mut Rng, fixture: &TestChain) -> Action {
-        let (text, mode) = if self.files.is_empty() || !rng.once_in(3) {
+        let (text, mode) = if self.files.is_empty() || rng.once_in(10) {
+            (policy_file(rng), Mode::Enabled)
+        } else if !rng.once_in(3) {
             (file(rng), if rng.once_in(5) { Mode::Shadow } else { Mode::Enabled })
         } else {
             (rng.pick(&self.files[self.files.len().saturating_sub(8)..]).clone(), *rng.pick(&Mode::ALL))
@@ -119,16 +132,19 @@ fn file(rng: &mut Rng) -> String {
     let mut names = ["first", "second", "third", "fourth"];
     rng.shuffle(&mut names);
     let count = if is_large { 4 } else { rng.index(5) };
-    let rules: Vec<_> = names[..count].iter().map(|name| rule(rng, name, is_large)).collect();
+    let clauses: Vec<_> = names[..count].iter().map(|name| clause(rng, name, is_large)).collect();
     let mut policy = json!({
-        "name": rng.pick(&["a", "b", "defaults"]), "version": "1.0.0", "tenant": tenant, "rules": rules,
+        "name": rng.pick(&["a", "b", "defaults"]), "version": "1.0.0", "tenant": tenant, "rules": clauses,
         "quotas": Vec::from_iter((0..rng.below(3)).map(|_| quota(rng))),
     });
     if rng.once_in(3) {
-        policy["score"] = score(rng);
+        policy["never_block"] = listed_subjects(rng);
     }
-    if rng.once_in(3) {
-        policy["never_block"] = never_block(rng);
+    if tenant == "*" && rng.once_in(2) {
+        policy["protected"] = listed_subjects(rng);
+    }
+    if rng.once_in(4) {
+        policy["propose_if"] = json!(stateful_condition(rng));
     }
     if rng.once_in(2) {
         policy["max_blocks"] = json!(rng.below(4));
@@ -139,54 +155,50 @@ fn file(rng: &mut Rng) -> String {
     json!({"policy": policy}).to_string()
 }
 
-fn score(rng: &mut Rng) -> Value {
-    if rng.once_in(4) {
-        return json!("off");
-    }
-    let deny = *rng.pick(&[1000, 4000, 7000, 9500]);
-    json!({"deny": deny, "lift": rng.pick(&[0, deny / 2, deny]), "ttl": rng.pick(&["61s", "10m", "2h", "3d"])})
-}
-
-fn never_block(rng: &mut Rng) -> Value {
+fn listed_subjects(rng: &mut Rng) -> Value {
     let entries = [
         json!("198.51.100.1"),
         json!("198.18.7.0/24"),
         json!("203.0.113.0/28"),
         json!("2001:db8::/48"),
+        json!("2001:db8:4:ffff::1"),
         json!({"user": "mallory"}),
         json!({"host": "Evil.Example."}),
     ];
     entries.into_iter().filter(|_| rng.once_in(4)).collect()
 }
 
-/// Returns a policy rule. The policy rules of a large policy use up the tenant's sum of `count`s.
-fn rule(rng: &mut Rng, name: &str, is_large: bool) -> Value {
+/// Returns a clause. The clauses of a large policy use up the tenant's sum of `count`s.
+fn clause(rng: &mut Rng, name: &str, is_large: bool) -> Value {
     let actions = ["block", "block", "block", "quarantine", "propose", "deny", "ignore", "count"];
     let action = if is_large { "block" } else { *rng.pick(&actions) };
-    let mut rule = json!({"name": name, "action": action, "condition": condition(rng, 2)});
+    let mut clause = json!({"name": name, "action": action, "condition": condition(rng, 2)});
     if rng.once_in(3) {
-        rule["condition"] = json!("event.labels.service.startsWith('ssh')");
+        clause["condition"] = json!("event.labels.service.startsWith('ssh')");
     }
     if rng.once_in(4) {
-        rule["require"] = json!(condition(rng, 1));
+        clause["require"] = json!(condition(rng, 1));
+    }
+    if rng.once_in(3) {
+        clause["condition"] = json!(stateful_condition(rng));
     }
     match action {
         // Most events must pass, or they would reach neither counters nor scores.
         "deny" | "ignore" => {
-            rule["condition"] = json!(format!("event.labels.pii == 'true' && ({})", condition(rng, 2)));
+            clause["condition"] = json!(format!("event.labels.pii == 'true' && ({})", condition(rng, 2)));
         }
         "count" => {}
-        _ => add_trigger(rng, &mut rule, is_large),
+        _ => add_trigger(rng, &mut clause, is_large),
     }
     if action == "deny" && rng.once_in(2) {
-        rule["message"] = json!("Personal data needs a cleared producer");
+        clause["message"] = json!("Personal data needs a cleared producer");
     }
-    rule
+    clause
 }
 
-fn add_trigger(rng: &mut Rng, rule: &mut Value, is_large: bool) {
+fn add_trigger(rng: &mut Rng, clause: &mut Value, is_large: bool) {
     let lifetimes = ["1s", "1s", "5s", "1m", "10m", "1h", "2d"];
-    rule["for"] = match rng.below(4) {
+    clause["for"] = match rng.below(4) {
         0 => json!(rng.pick(&lifetimes)),
         count => (0..count).map(|_| json!(rng.pick(&lifetimes))).collect(),
     };
@@ -194,10 +206,10 @@ fn add_trigger(rng: &mut Rng, rule: &mut Value, is_large: bool) {
     if count == 1 {
         return;
     }
-    rule["count"] = json!(count);
-    rule["within"] = json!(rng.pick(&["1s", "2s", "1m", "1h", "1d"]));
+    clause["count"] = json!(count);
+    clause["within"] = json!(rng.pick(&["1s", "2s", "1m", "1h", "1d"]));
     if rng.once_in(3) {
-        rule["distinct"] = json!(rng.pick(&["event.labels.user", "producer.name", "event.title"]));
+        clause["distinct"] = json!(rng.pick(&["event.labels.user", "producer.name", "event.title"]));
     }
 }
 
@@ -217,6 +229,10 @@ fn quota(rng: &mut Rng) -> Value {
         quota["bytes"] = json!(rng.pick(&["5MiB/min", "50GiB/30d", "1KiB/31d"]));
     }
     quota
+}
+
+fn stateful_condition(rng: &mut Rng) -> String {
+    format!("{} {} {}", rng.pick(&STATE_TESTS), rng.pick(&["&&", "||", "||"]), test(rng))
 }
 
 fn condition(rng: &mut Rng, depth: u32) -> String {

@@ -1,5 +1,5 @@
 //! A seeded random scenario with valid and hostile events, bundles, replays, gaps, verdicts, rules, attacks, agents,
-//! policies, log reports and governance changes.
+//! campaigns, policies, log reports and governance changes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,6 +22,7 @@ use cybermesh_proto::{Digest, ItemId, Kid};
 use crate::accounts::Account;
 use crate::attacks::{Attack, SUBJECTS, answer, attacker, has_proposed};
 use crate::bundling;
+use crate::campaigns::Campaigns;
 use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
 use crate::fleet::{Fleet, Step};
 use crate::items::{event, governance, signed_with_byte, with_payload, with_rule_request, with_verdict};
@@ -46,6 +47,7 @@ pub struct Scenario {
     nonce: u64,
     fleet: Fleet,
     attack: Attack,
+    campaigns: Campaigns,
     /// The authors of the policies, who keep their files.
     pub authors: Authors,
     /// The time of the next block, in ms.
@@ -58,7 +60,7 @@ const DETECTORS: usize = 14;
 const STAFF: Range<usize> = DETECTORS..22;
 /// The position of the operator that detectors often accuse.
 const INSIDER: usize = DETECTORS + 2;
-/// The position of the second key of one owner. Administrators revoke it while its proposal waits.
+/// The position of the second key of one owner. Administrators revoke it while its pending rule waits.
 const SPARE: usize = STAFF.end - 2;
 
 /// A tenant that exists only after a grant has named it.
@@ -93,11 +95,11 @@ impl Scenario {
             let account = Account::producer(&format!("det-{number}"), tenant);
             let standing = *rng.pick(&[0, 2000, 5000, 8000, 10_000]);
             let account = account.standing(standing);
-            let account = if rng.once_in(6) { account.denies_alone() } else { account };
+            let account = if rng.once_in(6) { account.in_group("edge") } else { account };
             accounts.push(if rng.once_in(4) { account.ed25519_only() } else { account });
         }
         let all = ["Anomaly.*", "Rule.*", "Verdict.*"];
-        accounts.push(Account::new("both", "acme", Role::Producer, &all).denies_alone());
+        accounts.push(Account::new("both", "acme", Role::Producer, &all));
         for tenant in ["acme", "globex"] {
             accounts.push(Account::analyst(&format!("ana-{tenant}"), tenant));
             accounts.push(Account::operator(&format!("op-{tenant}"), tenant));
@@ -108,7 +110,9 @@ impl Scenario {
             accounts.push(account);
         }
         let protected = vec![("cidr", "192.0.2.0/24"), ("host", "vault.example"), ("user", "root")];
-        let setup = Setup { accounts: accounts.clone(), protected, ..Setup::default() };
+        let campaigns = Campaigns::new(accounts[INSIDER].kid());
+        let registered = [accounts.clone(), campaigns.accounts.clone()].concat();
+        let setup = Setup { accounts: registered, protected, ..Setup::default() };
         let client = FirstPrincipal {
             name: Text::new(PRINCIPALS[0]).unwrap(),
             grants: List::new(vec![grant("administrator", "*")]).unwrap(),
@@ -117,6 +121,7 @@ impl Scenario {
         let fixture = chain_of(Genesis { principals: List::new(vec![client]).unwrap(), ..genesis(&setup) });
         let scenario = Self {
             attack: Attack::new(&mut rng, DETECTORS, accounts[INSIDER].kid()),
+            campaigns,
             authors: Authors::default(),
             rng,
             releases: Rng::new(!seed),
@@ -152,6 +157,9 @@ impl Scenario {
         self.now_ms += 1 + self.rng.below(step[index]);
         let count = self.rng.below(most) + 1;
         let mut items = if self.rng.once_in(4) { std::mem::take(&mut self.unconfirmed) } else { Vec::new() };
+        for step in self.campaigns.steps(&mut self.rng, fixture, self.now_ms) {
+            items.push(self.item_of(fixture, step));
+        }
         items.extend((0..count).map(|_| self.item(fixture)));
         let last = &items[items.len().saturating_sub(4)..];
         self.unconfirmed = last.iter().filter(|item| item.bundle().is_some()).cloned().collect();
@@ -173,10 +181,8 @@ impl Scenario {
             return self.govern(fixture, action);
         }
         if self.rng.once_in(7) {
-            return match self.fleet.step(&mut self.rng, fixture, self.now_ms) {
-                Step::Govern(action) => self.govern(fixture, action),
-                Step::Send(item) => self.remember(item),
-            };
+            let step = self.fleet.step(&mut self.rng, fixture, self.now_ms);
+            return self.item_of(fixture, step);
         }
         if !self.replay.is_empty() && self.rng.once_in(15) {
             return self.rng.pick(&self.replay).clone();
@@ -210,6 +216,13 @@ impl Scenario {
         self.vary(&mut event);
         let event = self.shape(fixture, &account, event);
         self.sign(&account, event)
+    }
+
+    fn item_of(&mut self, fixture: &TestChain, step: Step) -> Item {
+        match step {
+            Step::Govern(action) => self.govern(fixture, action),
+            Step::Send(item) => self.remember(item),
+        }
     }
 
     fn attack_finding(&mut self) -> Item {
@@ -338,7 +351,7 @@ impl Scenario {
             },
             reason: (*self.rng.pick(&["because", "because", "ticket 7", "ticket 7", "", "grüße"])).into(),
             action: if lift { *self.rng.pick(&[1, 2, 3]) } else { 0 },
-            proposal: Vec::new(),
+            pending: Vec::new(),
         };
         if self.rng.once_in(3) {
             request.scope = (*self.rng.pick(&PATHS)).into();
@@ -375,20 +388,19 @@ impl Scenario {
         let account = self.rng.pick(&self.accounts).clone();
         let kid = account.kid().0.as_bytes().to_vec();
         match self.rng.below(52) {
-            0 => Action::RevokeKey(control::RevokeKey { kid }),
+            0 | 10 => Action::RevokeKey(control::RevokeKey { kid, stolen: self.rng.once_in(2) }),
             1..4 | 45.. => Action::AmendKey(control::AmendKey {
                 kid,
                 types: account.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
                 ed25519_only: self.rng.once_in(3),
                 standing_bp: self.rng.below(10_001) as u32,
-                denies_alone: self.rng.once_in(5),
                 all_tenants: self.rng.once_in(3),
                 groups: groups(&mut self.rng),
             }),
             4..6 => self.join(),
             6..10 => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
-            10..17 => parameters(&[("shared_findings", self.rng.below(2))]),
-            17..30 => self.change_rights(fixture),
+            11..14 => parameters(&[("half_life_ms", *self.rng.pick(&[60_000, 3_600_000, 86_400_000]))]),
+            14..30 => self.change_rights(fixture),
             30..33 => parameters(&[("scores_max", *self.rng.pick(&[3, 12, 1000, 1000]))]),
             33..36 => parameters(&[("rules_max", *self.rng.pick(&[1, 3, 12, 1000, 1000, 1000]))]),
             36..42 => parameters(&[("approvals", *self.rng.pick(&[1, 2, 2, 2]))]),
@@ -466,7 +478,6 @@ impl Scenario {
             types: vec!["*".into()],
             ed25519_only: false,
             standing_bp,
-            denies_alone: false,
             all_tenants: false,
             groups: groups(&mut self.rng),
         };

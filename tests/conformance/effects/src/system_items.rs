@@ -14,7 +14,7 @@ use cybermesh_proto::consensus::{
     Evidence, Header, Item, ItemKind, LogReportStatement, LogState, Pair, Signed, Validator, VoteStatement,
 };
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
+use cybermesh_proto::genesis::{Genesis, Reach, TrustedGenesis};
 use cybermesh_proto::keys::{KeyList, SignatureCheck, ValidatorSignature};
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -55,7 +55,7 @@ pub fn decide(
 /// Returns the action that registers an account.
 #[must_use]
 pub fn register(account: &Account) -> Action {
-    register_in(account, &[])
+    register_in(account, &Vec::from_iter(account.key.groups.iter().map(|group| group.as_str())))
 }
 
 /// Returns the action that registers an account with these groups, which ascend.
@@ -70,8 +70,7 @@ pub fn register_in(account: &Account, groups: &[&str]) -> Action {
         types: key.types.iter().map(|one| one.as_str().to_owned()).collect(),
         ed25519_only: key.demand == Demand::Ed25519,
         standing_bp: key.standing_bp.into(),
-        denies_alone: key.reach.denies_alone,
-        all_tenants: key.reach.all_tenants,
+        all_tenants: key.reach == Reach::AllTenants,
         groups: groups.iter().map(|&group| group.into()).collect(),
     })
 }
@@ -84,9 +83,8 @@ pub fn amend(account: &Account, standing_bp: u32) -> control::AmendKey {
         types: account.key.types.iter().map(|one| one.as_str().to_owned()).collect(),
         ed25519_only: account.key.demand == Demand::Ed25519,
         standing_bp,
-        denies_alone: account.key.reach.denies_alone,
-        all_tenants: account.key.reach.all_tenants,
-        groups: Vec::new(),
+        all_tenants: account.key.reach == Reach::AllTenants,
+        groups: account.key.groups.iter().map(|group| group.as_str().into()).collect(),
     }
 }
 
@@ -113,7 +111,13 @@ pub fn renew(old: Kid, new: &KeyList, overlap_heights: u64) -> Action {
 /// Ends a key.
 #[must_use]
 pub fn revoke(kid: Kid) -> Action {
-    Action::RevokeKey(control::RevokeKey { kid: bytes(kid) })
+    Action::RevokeKey(control::RevokeKey { kid: bytes(kid), stolen: false })
+}
+
+/// Ends a key, and takes back the rules that rest on it.
+#[must_use]
+pub fn revoke_stolen(kid: Kid) -> Action {
+    Action::RevokeKey(control::RevokeKey { kid: bytes(kid), stolen: true })
 }
 
 /// Replaces the administrators.

@@ -7,16 +7,15 @@ use cybermesh_executor::genesis::first_rows;
 use cybermesh_executor::window::SPAN;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    CHUNK_SEQS, Chunk, Conduct, Mode, Origin, PrincipalRow, ProducerId, RightsRevision, RoleRow, RuleAction,
-    RuleRow, Space, Stream, decode, keys,
+    CHUNK_SEQS, Chunk, Mode, Origin, PrincipalRow, ProducerId, RightsRevision, RoleRow, RuleAction, Space,
+    Stream, decode, keys,
 };
-use cybermesh_model::score::{ReviewStatus, ScoreRow};
 use cybermesh_model::view::Writes;
 use cybermesh_proto::access::{FirstPrincipal, Grant};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::consensus::{Item, LogReport};
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::genesis::RegisteredKey;
+use cybermesh_proto::genesis::{Reach, RegisteredKey};
 use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -99,10 +98,9 @@ fn key(key: &RegisteredKey) -> Value {
         "algorithms": algorithms(&key.key_list),
         "demand": if key.demand == Demand::Ed25519 { "ed25519" } else { "whole" },
         "standing_bp": key.standing_bp,
-        "denies_alone": key.reach.denies_alone,
-        "all_tenants": key.reach.all_tenants,
+        "all_tenants": key.reach == Reach::AllTenants,
         "owner": key.subject.as_str(),
-        "groups": [],
+        "groups": key.groups.iter().map(|group| group.as_str()).collect::<Vec<_>>(),
     })
 }
 
@@ -119,7 +117,7 @@ pub fn block(fixture: &TestChain, scenario: &Scenario, items: &[Item], applied: 
         "height": applied.decision.height.get(),
         "now_ms": now_ms,
         "items": items.collect::<Vec<_>>(),
-        "after": after(fixture, now_ms, applied),
+        "after": after(fixture, applied),
         "tree": tree(&applied.writes, applied.decision.state_root, &audit_leaves(applied)),
     }})
 }
@@ -176,10 +174,12 @@ fn event(signed: &SignedEvent) -> Value {
 fn action(action: &Action, authors: &Authors) -> Value {
     let word = |only: bool| if only { "ed25519" } else { "whole" };
     match action {
-        Action::RevokeKey(key) => json!({"action": "revoke_key", "kid": hex::encode(&key.kid)}),
+        Action::RevokeKey(key) => {
+            json!({"action": "revoke_key", "kid": hex::encode(&key.kid), "stolen": key.stolen})
+        }
         Action::AmendKey(key) => json!({
             "action": "amend_key", "kid": hex::encode(&key.kid), "types": key.types, "demand": word(key.ed25519_only),
-            "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
+            "standing_bp": key.standing_bp, "all_tenants": key.all_tenants,
             "groups": key.groups,
         }),
         Action::RegisterKey(key) => {
@@ -187,7 +187,7 @@ fn action(action: &Action, authors: &Authors) -> Value {
             json!({
                 "action": "register_key", "kid": hex::encode(key_list.kid().0.as_bytes()), "tenant": key.tenant,
                 "types": key.types, "algorithms": algorithms(&key_list), "demand": word(key.ed25519_only),
-                "standing_bp": key.standing_bp, "denies_alone": key.denies_alone, "all_tenants": key.all_tenants,
+                "standing_bp": key.standing_bp, "all_tenants": key.all_tenants,
                 "owner": key.subject, "groups": key.groups,
             })
         }
@@ -243,28 +243,12 @@ fn principal_change(principal: &SetPrincipal) -> Value {
     })
 }
 
-fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
-    let (mut subjects, mut rules, mut conduct) = (Vec::new(), Vec::new(), Vec::new());
+fn after(fixture: &TestChain, applied: &Applied) -> Value {
     let (mut roles, mut principals) = (Vec::new(), Vec::new());
     let mut moved = BTreeSet::new();
-    let parameters: Parameters = fixture.row(&keys::single(Space::Parameters)).unwrap();
     for (key, value) in &applied.writes {
         let value = value.as_deref();
         match key[0] {
-            space if space == Space::Subjects as u8 => {
-                // A deleted subject appears as a row without contributions.
-                let row = value.map(|value| decode(key, value).unwrap()).unwrap_or_default();
-                subjects.push(subject(key, &row, now_ms, &parameters));
-            }
-            space if space == Space::Rules as u8 => {
-                rules.push(rule(key, value.map(|value| decode(key, value).unwrap())))
-            }
-            space if space == Space::Conduct as u8 => {
-                let row: Conduct = decode(key, value.unwrap()).unwrap();
-                conduct.push(
-                    json!({"kid": hex::encode(keys::name_of(key)), "bp": row.bp, "quarantined": row.quarantined != 0}),
-                );
-            }
             space if space == Space::Roles as u8 => roles.push(role(key, value.unwrap())),
             space if space == Space::Principals as u8 => principals.push(principal(key, value.unwrap())),
             space if space == Space::Streams as u8 || space == Space::Chunks as u8 => {
@@ -277,11 +261,10 @@ fn after(fixture: &TestChain, now_ms: u64, applied: &Applied) -> Value {
     let leaves = audit_leaves(applied);
     let audit: Vec<_> = leaves.iter().filter_map(gap).collect();
     let left_out: Vec<_> = leaves.iter().filter_map(left_out).collect();
-    let mut rule_changes: Vec<_> = leaves.iter().filter_map(rule_change).collect();
-    rule_changes.sort();
+    let rule_changes: Vec<_> = leaves.iter().filter_map(rule_change).collect();
     let rights: RightsRevision = fixture.row(&keys::single(Space::RightsRevision)).unwrap();
     json!({
-        "subjects": subjects, "rules": rules, "conduct": conduct, "streams": streams, "audit": audit,
+        "streams": streams, "audit": audit,
         "roles": roles, "principals": principals, "rights_revision": rights.changes, "left_out": left_out,
         "evicted": applied.evicted, "transitions": leaves.iter().filter_map(transition).collect::<Vec<_>>(),
         "due_ms": applied.due.map(|due| due.get() / 1000), "rule_changes": rule_changes, "denials": denials(applied),
@@ -301,53 +284,6 @@ fn principal(key: &[u8], value: &[u8]) -> Value {
     json!({
         "name": name, "revision": row.revision, "grants": grant_list(&row.grants),
         "api_keys": hashes(&row.api_keys), "issued_after_ms": row.issued_after_ms, "suspended": row.suspended,
-    })
-}
-
-fn subject(key: &[u8], record: &ScoreRow, now_ms: u64, parameters: &Parameters) -> Value {
-    let scope = scope_of(key).unwrap();
-    let (kind, value, _) = named(keys::name_of(key));
-    let corroboration = record.corroboration(now_ms, parameters.half_life_ms, parameters.corroboration_floor);
-    let contributions = record.contributions.iter().map(|one| {
-        let backer = &record.contributors[usize::from(one.contributor)];
-        let verdict = match one.verdict {
-            ReviewStatus::None => "none",
-            ReviewStatus::Confirmed => "confirmed",
-            ReviewStatus::Refuted => "refuted",
-            ReviewStatus::FalsePositive => "false_positive",
-        };
-        json!({
-            "event": one.event.0.to_string(), "producer": hex::encode(backer.kid.0.as_bytes()), "weight": one.weight,
-            "at_ms": one.at_ms, "verdict": verdict,
-        })
-    });
-    let counters = record.counters.iter().map(|one| {
-        json!([one.id.is_own, one.id.revision, one.id.rule, one.offences, one.until_ms, one.events])
-    });
-    json!({
-        "scope": scope, "kind": kind, "value": value, "score": record.score(now_ms, parameters.half_life_ms),
-        "points": corroboration.points, "contributions": contributions.collect::<Vec<_>>(),
-        "residue": record.residue, "residue_at_ms": record.residue_at_ms, "folded": record.folded,
-        "holds": record.rule.as_ref().map(|scope| scope.as_str()), "ages_from_ms": record.ages_from_ms,
-        "counts_from_ms": record.counts_from_ms, "counters": counters.collect::<Vec<_>>(),
-    })
-}
-
-fn rule(key: &[u8], row: Option<RuleRow>) -> Value {
-    let (kind, value, rest) = named(keys::name_of(key));
-    let (origin, scope) = (Origin::try_from(rest[0]).unwrap().name(), scope_of(key).unwrap());
-    // The key of a score's rule has no action.
-    let action = rest.get(1).map_or("", |action| RuleAction::try_from(*action).unwrap().name());
-    let row = row.map(|row| {
-        json!({
-            "scope": row.scope.as_str(), "action": row.action.name(), "priority": row.priority, "made_ms": row.made_ms,
-            "height": row.height.get(), "expires_ms": row.expires_ms, "reason": String::from_utf8_lossy(row.reason.as_slice()),
-            "rests_on": row.rests_on.iter().map(|event| event.0.to_string()).collect::<Vec<_>>(),
-        })
-    });
-    json!({
-        "kind": kind, "value": value, "origin": origin, "scope": scope,
-        "action": action, "rule": row,
     })
 }
 
@@ -375,7 +311,7 @@ fn stream(fixture: &TestChain, tenant: &str, name: &[u8]) -> Value {
     json!({"kid": hex::encode(kid.0.as_bytes()), "stream": number, "low": row.low, "used": used})
 }
 
-/// Returns the kind, value, origin, scope, action and change of an audit entry about a rule or proposal.
+/// Returns the kind, value, origin, scope, action and change of an audit entry about a rule or pending rule.
 fn rule_change(leaf: &AuditLeaf) -> Option<(&str, &str, &str, &str, &str, u8)> {
     let AuditEntry::Rule(rule) = &leaf.entry else { return None };
     let origin = Origin::try_from(rule.origin).unwrap().name();
@@ -413,12 +349,4 @@ fn gap(leaf: &AuditLeaf) -> Option<Value> {
         "kind": word, "kid": hex::encode(range.kid.0.as_bytes()), "stream": range.stream, "first": range.first.get(),
         "last": range.last.get(), "bitmap": range.bitmap.as_ref().map(|bitmap| hex::encode(bitmap.0)),
     }))
-}
-
-/// Splits the end of a row key into the subject's kind, its value and the remaining bytes.
-fn named(rest: &[u8]) -> (String, String, &[u8]) {
-    let end = rest.iter().position(|byte| *byte == 0).unwrap();
-    let (kind, rest) = (String::from_utf8(rest[..end].to_vec()).unwrap(), &rest[end + 1..]);
-    let end = rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len());
-    (kind, String::from_utf8(rest[..end].to_vec()).unwrap(), rest.get(end + 1..).unwrap_or_default())
 }

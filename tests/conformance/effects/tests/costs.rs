@@ -96,7 +96,9 @@ fn new_subjects_and_the_sweep_cost_no_read() {
 #[test]
 fn sweep_reads_only_the_scores_that_it_deletes() {
     let fixture = chain_with_scores();
-    let (applied, _, asked) = count(&fixture, NOW + 14 * 24 * HOUR, findings(501..=600, |seq| seq));
+    let (det, later) = (detector(), NOW + 14 * 24 * HOUR);
+    let items = (501..=600).map(|seq| signed(&det, &event(&det, 0, seq, later, "user", &seq.to_string())));
+    let (applied, _, asked) = count(&fixture, later, items.collect());
     let is_stored_score =
         |key: &&Vec<u8>| Space::of(key) == Some(Space::Subjects) && fixture.store.get(key).unwrap().is_some();
     let deleted = applied.writes.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| key);
@@ -126,7 +128,8 @@ fn rules_that_end_together_take_a_few_searches_each() {
     fixture.block(NOW, (0..RULES).map(deny).collect());
     let (_, before, _) = count(&fixture, NOW + HOUR - 1, vec![]);
     let (applied, searches, _) = count(&fixture, NOW + HOUR, vec![]);
-    assert_eq!((applied.audit_leaves.len(), applied.due), (RULES, None), "all rules expired");
+    assert_eq!(applied.audit_leaves.len(), RULES, "all rules expired");
+    assert!(applied.due.unwrap().get() > (NOW + 2 * HOUR) * 1000, "only the markers are left");
     assert!(searches <= before + 3 * RULES, "{searches} searches for {RULES} rules");
 }
 

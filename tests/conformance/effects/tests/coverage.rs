@@ -3,13 +3,14 @@
 use cybermesh_effects::agents::signed_by;
 use cybermesh_effects::fleet::failure;
 use cybermesh_model::coverage::{Coverage, SubjectRules};
-use cybermesh_model::rows::STEPS_MAX;
+use cybermesh_model::rows::{Mode, STEPS_MAX};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::message::Enforcement;
 use cybermesh_proto::wire::List;
 
 use crate::fleet::{FRA, MINUTE, QUIET};
+use crate::site::SCORE;
 use crate::tenants::{Tenants, user};
 
 fn address() -> Subject {
@@ -122,6 +123,7 @@ fn stale_agent_is_silent_since_its_last_acknowledgement() {
 #[test]
 fn switch_and_allow_take_an_agent_out_of_a_rule() {
     let mut tenants = Tenants::with_agents(&[FRA]);
+    tenants.chain.set_policy(tenants.now, SCORE, Mode::Enabled);
     tenants.report(&["a-1", "a-2"], &address());
     request(&mut tenants, "Suspend", "a/core", &Subject::automatic_rules());
     expect(&tenants, &address(), Some(Coverage::Pending));

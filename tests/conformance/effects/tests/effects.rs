@@ -2,24 +2,32 @@
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, id, signed, with_rule_request, with_verdict};
+use cybermesh_effects::policies::TRUSTED;
+use cybermesh_effects::system_items::revoke;
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_model::rows::{Conduct, Origin, RuleAction, RuleRow, keys};
-use cybermesh_model::score::{CONTRIBUTIONS_MAX, ScoreRow};
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{Conduct, Mode, Origin, RuleAction, RuleRow, keys};
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
-use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+
+use crate::site::SCORE;
 
 const NOW: u64 = BEGIN_MS + 1000;
 const DAY: u64 = 86_400_000;
 
 fn fixture(accounts: &[&Account]) -> TestChain {
     let protected = vec![("cidr", "203.0.113.0/24"), ("host", "vault.example"), ("ip", "192.0.2.7")];
-    TestChain::new(&Setup {
+    let mut chain = TestChain::new(&Setup {
         accounts: accounts.iter().map(|one| (*one).clone()).collect(),
         protected,
         ..Setup::default()
-    })
+    });
+    for policy in [SCORE, TRUSTED] {
+        assert_eq!(chain.set_policy(NOW, policy, Mode::Enabled), Code::GovernanceApplied);
+    }
+    chain
 }
 
 fn critical(account: &Account, seq: u64, now: u64, kind: &str, value: &str) -> Event {
@@ -31,15 +39,16 @@ fn subject(kind: &str, value: &str) -> Subject {
 }
 
 fn automatic(fixture: &TestChain, kind: &str, value: &str) -> Option<RuleRow> {
-    fixture.row(&keys::automatic_rule(&subject(kind, value), "acme"))
+    let key = |action: RuleAction| keys::rule(&subject(kind, value), "acme", Origin::Policy, action.into());
+    fixture.row(&key(RuleAction::Deny)).or_else(|| fixture.row(&key(RuleAction::Quarantine)))
 }
 
-fn record(fixture: &TestChain, kind: &str, value: &str) -> ScoreRow {
+fn record(fixture: &TestChain, kind: &str, value: &str) -> SubjectRow {
     fixture.row(&keys::score("acme", &subject(kind, value))).unwrap_or_default()
 }
 
 fn score(fixture: &TestChain, kind: &str, value: &str, now: u64) -> u16 {
-    record(fixture, kind, value).score(now, DAY)
+    record(fixture, kind, value).score(now, &Parameters::default()).bp
 }
 
 #[test]
@@ -55,8 +64,8 @@ fn one_producer_alone_cannot_deny_a_subject() {
 }
 
 #[test]
-fn producer_with_denies_alone_needs_no_corroboration() {
-    let det = Account::producer("det-1", "acme").denies_alone();
+fn policy_lets_one_producer_of_a_group_deny() {
+    let det = Account::producer("det-1", "acme").in_group("trusted");
     let mut fixture = fixture(&[&det]);
     fixture.block(NOW, vec![signed(&det, &critical(&det, 1, NOW, "ip", "198.51.100.9"))]);
     let rule = automatic(&fixture, "ip", "198.51.100.9").unwrap();
@@ -66,7 +75,7 @@ fn producer_with_denies_alone_needs_no_corroboration() {
 #[test]
 fn protected_subjects_can_never_be_denied_in_any_spelling() {
     let [a, b] = [("det-1", "acme"), ("det-2", "globex")]
-        .map(|(name, tenant)| Account::producer(name, tenant).denies_alone());
+        .map(|(name, tenant)| Account::producer(name, tenant).in_group("trusted"));
     let op = Account::operator("op", "acme").all_tenants();
     let mut fixture = fixture(&[&a, &b, &op]);
     let protected = [
@@ -123,7 +132,7 @@ fn protected_subjects_can_never_be_denied_in_any_spelling() {
 
 #[test]
 fn unprotected_address_is_denied_in_any_notation() {
-    let det = Account::producer("det-1", "acme").denies_alone();
+    let det = Account::producer("det-1", "acme").in_group("trusted");
     let mut fixture = fixture(&[&det]);
     fixture.block(NOW, vec![signed(&det, &critical(&det, 1, NOW, "cidr", "::ffff:198.51.100.9/128"))]);
     assert_eq!(automatic(&fixture, "ip", "198.51.100.9").unwrap().action, RuleAction::Deny);
@@ -135,11 +144,11 @@ fn a_rules_expiry_lifts_it_at_its_header_time() {
     let mut fixture = fixture(&[&op]);
     let request = RuleRequest { ttl_ms: DAY, reason: "test".into(), ..RuleRequest::default() };
     let deny = with_rule_request(event(&op, 0, 1, NOW, "ip", "198.51.100.9"), "Rule.Deny.v1", &request);
-    let applied = fixture.batches(NOW, vec![vec![signed(&op, &deny)]]);
+    fixture.block(NOW, vec![signed(&op, &deny)]);
     let key = keys::requested_rule(&subject("ip", "198.51.100.9"), "acme", 1);
     let end = NOW + DAY;
+    let applied = fixture.batches(end - 1, vec![vec![]]);
     assert_eq!(applied.due.unwrap().get(), end * 1000, "the result reports the expiry time");
-    fixture.block(end - 1, vec![]);
     assert!(fixture.row::<RuleRow>(&key).is_some());
     let applied = fixture.batches(end, vec![vec![]]);
     assert_eq!(fixture.row::<RuleRow>(&key), None);
@@ -161,7 +170,7 @@ fn a_refutation_leaves_the_score_as_if_the_event_had_weighed_nothing() {
     without.block(NOW, vec![signed(&b, &right)]);
     fixture.block(NOW, vec![signed(&a, &wrong), signed(&b, &right)]);
     let rule = automatic(&fixture, "ip", "198.51.100.9").unwrap();
-    assert_eq!(rule.rests_on.to_vec(), [id(&wrong), id(&right)], "the rule cites its findings");
+    assert_eq!(rule.rests_on.to_vec(), [id(&right), id(&wrong)], "the rule cites its findings");
     let verdict =
         with_verdict(event(&analyst, 0, 1, NOW, "ip", "198.51.100.9"), "Verdict.Refute.v1", id(&wrong));
     assert_eq!(fixture.block(NOW + 1, vec![signed(&analyst, &verdict)]), [Code::EventApplied]);
@@ -171,25 +180,7 @@ fn a_refutation_leaves_the_score_as_if_the_event_had_weighed_nothing() {
     );
     assert_eq!(automatic(&fixture, "ip", "198.51.100.9"), None, "the rule is lifted");
     let conduct: Conduct = fixture.row(&keys::conduct(a.id())).unwrap();
-    assert_eq!(conduct.bp, 9500, "the producer has lost conduct");
-}
-
-#[test]
-fn a_folded_event_is_too_old_to_refute() {
-    let det = Account::producer("det-1", "acme");
-    let analyst = Account::analyst("ana", "acme");
-    let mut fixture = fixture(&[&det, &analyst]);
-    let item_for = |seq: u64| critical(&det, seq, NOW, "ip", "198.51.100.9");
-    let items = (1..=CONTRIBUTIONS_MAX as u64 + 1).map(|seq| signed(&det, &item_for(seq))).collect();
-    fixture.block(NOW, items);
-    let refute = |seq: u64, about: &Event| {
-        signed(
-            &analyst,
-            &with_verdict(event(&analyst, 0, seq, NOW, "ip", "198.51.100.9"), "Verdict.Refute.v1", id(about)),
-        )
-    };
-    let codes = fixture.block(NOW, vec![refute(1, &item_for(1)), refute(2, &item_for(2))]);
-    assert_eq!(codes, [Code::VerdictTooOld, Code::EventApplied]);
+    assert_eq!(conduct.refuted.sum(NOW), 1);
 }
 
 #[test]
@@ -205,7 +196,7 @@ fn a_flood_of_equal_findings_saturates() {
 
 #[test]
 fn a_star_does_not_cover_verdicts_and_rules() {
-    let det = Account::producer("det-1", "acme").denies_alone();
+    let det = Account::producer("det-1", "acme").in_group("trusted");
     let mut fixture = fixture(&[&det]);
     let found = critical(&det, 1, NOW, "ip", "198.51.100.9");
     let verdict =
@@ -229,16 +220,16 @@ fn analysts_judge_events_of_their_tenant_that_are_not_their_own() {
         )
     };
     let codes = fixture.block(NOW, vec![signed(&det, &found), verdict(&det, 2), verdict(&outsider, 1)]);
-    assert_eq!(codes, [Code::EventApplied, Code::VerdictOwn, Code::VerdictUnknown]);
+    assert_eq!(codes, [Code::EventApplied, Code::VerdictOwn, Code::VerdictRecorded]);
 }
 
 #[test]
-fn denying_alone_and_requesting_rules_of_other_tenants_are_separate_rights() {
+fn a_trusted_group_and_requesting_rules_of_other_tenants_are_separate_rights() {
     let account = || Account::new("both", "acme", cybermesh_proto::genesis::Role::Producer, &["*", "Rule.*"]);
     let request =
         RuleRequest { scope: "globex".into(), ttl_ms: 9000, reason: "because".into(), ..Default::default() };
     for (key, denies, requested) in [
-        (account().denies_alone(), true, Code::RuleScope),
+        (account().in_group("trusted"), true, Code::RuleScope),
         (account().all_tenants(), false, Code::EventApplied),
     ] {
         let mut fixture = fixture(&[&key, &Account::producer("other", "globex")]);
@@ -295,15 +286,13 @@ fn a_producer_in_quarantine_weighs_nothing() {
 
 #[test]
 fn items_see_the_writes_of_earlier_items_in_the_block() {
-    let det = Account::producer("det-1", "acme").denies_alone();
+    let det = Account::producer("det-1", "acme").in_group("trusted");
     let mut fixture = fixture(&[&det]);
     let found = critical(&det, 1, NOW, "ip", "198.51.100.9");
     let applied = fixture.batches(NOW, vec![vec![signed(&det, &found)], vec![signed(&det, &found)]]);
     assert_eq!(codes(&applied), [Code::EventApplied, Code::EventSeqUsed]);
-    let revoke = Action::RevokeKey(cybermesh_proto::message::pb::control::v1::RevokeKey {
-        kid: det.kid().0.as_bytes().to_vec(),
-    });
-    let revoke = governance(fixture.chain.id, 50, 1, revoke, &["admin-1", "admin-3"]);
+
+    let revoke = governance(fixture.chain.id, 50, 1, revoke(det.kid()), &["admin-1", "admin-3"]);
     let next = critical(&det, 2, NOW, "ip", "198.51.100.9");
     assert_eq!(
         fixture.block(NOW, vec![revoke, signed(&det, &next)]),

@@ -11,9 +11,7 @@ use cybermesh_effects::system_items::{chain_of, decide};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_model::rows::{ProducerId, Stream, keys};
-use cybermesh_model::score::ScoreRow;
-use cybermesh_model::subject::Subject;
+use cybermesh_model::rows::{ProducerId, Space, Stream, keys};
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::Item;
@@ -34,14 +32,6 @@ fn operator() -> Account {
 fn history(accounts: &[&Account]) -> History {
     let accounts = accounts.iter().map(|&one| one.clone()).collect();
     History::new(TestChain::new(&Setup { accounts, ..Setup::default() }))
-}
-
-fn contribution_count(history: &History) -> usize {
-    let subject = Subject::parse("user", "mallory").unwrap();
-    history
-        .fixture
-        .row::<ScoreRow>(&keys::score("acme", &subject))
-        .map_or(0, |record| record.contributions.len())
 }
 
 fn code(history: &mut History, now: u64, item: Item) -> Code {
@@ -102,11 +92,11 @@ fn closed_seq_can_be_redriven_only_if_unused() {
         (1, 0, i64::MAX as u64, no),
     ];
     for (leaf, stream, seq, expected) in cases {
-        let origin = signed(&det, &event(&det, stream, seq, now, "user", "mallory"));
+        let origin = signed(&det, &event(&det, stream, seq, now, "user", &format!("{leaf}-{stream}-{seq}")));
         let redrive = history.redrive(&operator(), &origin, 0, Proof::Gap(history.gap(leaf)));
         assert_eq!(code(&mut history, now, redrive), expected, "leaf {leaf}, stream {stream}, seq {seq}");
     }
-    assert_eq!(contribution_count(&history), 6);
+    assert_eq!(history.fixture.rows(Space::Subjects).len(), 6);
 }
 
 #[test]

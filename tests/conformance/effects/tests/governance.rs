@@ -3,13 +3,14 @@
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, governance, signed, signed_with};
+use cybermesh_effects::policies::TRUSTED;
 use cybermesh_effects::system_items::{
     administrators, amend, parameters, register, renew, revoke, validators,
 };
 use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_fixtures::fake::{key_list, validator};
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::rows::{Conduct, KeyRow, SeenTransaction, Space, keys};
+use cybermesh_model::rows::{Conduct, KeyRow, Mode, SeenTransaction, Space, keys};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyList};
@@ -65,8 +66,8 @@ fn with_key_list(account: &Account, key_list: KeyList) -> Account {
 #[test]
 fn a_transaction_takes_effect_once_and_up_to_its_last_height() {
     let mut fixture = fixture(&[]);
-    let item = governance(fixture.chain.id, 3, 1, parameters(&[("deny_score", 9000)]), &TWO);
-    let last = governance(fixture.chain.id, 3, 2, parameters(&[("deny_score", 9100)]), &TWO);
+    let item = governance(fixture.chain.id, 3, 1, parameters(&[("weight_floor", 9000)]), &TWO);
+    let last = governance(fixture.chain.id, 3, 2, parameters(&[("weight_floor", 9100)]), &TWO);
     let codes = fixture.block(NOW, vec![item.clone(), item.clone()]);
     assert_eq!(codes, [Code::GovernanceApplied, Code::GovernanceRepeated]);
     fixture.block(NOW + 1, vec![]);
@@ -79,7 +80,7 @@ fn a_transaction_takes_effect_once_and_up_to_its_last_height() {
     assert!(seen(&fixture, &item).is_some());
     assert_eq!(fixture.block(NOW + 3, vec![item.clone(), last.clone()]), [Code::GovernanceExpired; 2]);
     assert_eq!((seen(&fixture, &item), seen(&fixture, &last)), (None, None), "expired markers are pruned");
-    assert_eq!(fixture.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().deny_score, 9100);
+    assert_eq!(fixture.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().weight_floor, 9100);
 }
 
 #[test]
@@ -96,13 +97,14 @@ fn refused_transaction_has_no_effect_when_replayed() {
 #[test]
 fn a_transaction_dated_too_far_ahead_takes_no_effect_later_either() {
     let mut fixture = fixture(&[]);
-    let change =
-        |until, nonce| governance(fixture.chain.id, until, nonce, parameters(&[("deny_score", 9000)]), &TWO);
+    let change = |until, nonce| {
+        governance(fixture.chain.id, until, nonce, parameters(&[("weight_floor", 9000)]), &TWO)
+    };
     let far = [change(1_000_002, 1), change(i64::MAX as u64, 2)];
     let nearly = change(1_000_001, 3);
     assert_eq!(fixture.block(NOW, far.to_vec()), [Code::GovernanceExpired; 2]);
     assert_eq!(fixture.block(NOW + 1, far.to_vec()), [Code::GovernanceRepeated; 2]);
-    assert_eq!(fixture.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().deny_score, 8000);
+    assert_eq!(fixture.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().weight_floor, 500);
     assert_eq!(fixture.block(NOW + 2, vec![nearly]), [Code::GovernanceApplied]);
 }
 
@@ -121,8 +123,8 @@ fn refused_transaction_writes_only_its_replay_marker() {
         (revoke(outsider), Code::GovernanceKeyUnknown),
         (validators(&["node-1"], &[]), Code::GovernanceSetUnsafe),
         (administrators(1, &[key_list("det-1")]), Code::GovernanceAdministratorsUnsafe),
-        (parameters(&[("conduct_gain", 7), ("nothing", 1)]), Code::GovernanceParameter),
-        (parameters(&[("conduct_gain", 7), ("deny_score", 10_001)]), Code::GovernanceParameter),
+        (parameters(&[("automatic_priority", 7), ("nothing", 1)]), Code::GovernanceParameter),
+        (parameters(&[("automatic_priority", 7), ("weight_floor", 10_001)]), Code::GovernanceParameter),
     ];
     let plain = fixture.try_block(NOW, vec![vec![]]);
     for (action, code) in cases {
@@ -140,8 +142,9 @@ fn refused_transaction_writes_only_its_replay_marker() {
 #[test]
 fn transaction_below_the_threshold_writes_nothing() {
     let mut fixture = fixture(&[]);
-    let change =
-        |signers: &[&str]| governance(fixture.chain.id, 50, 1, parameters(&[("deny_score", 9000)]), signers);
+    let change = |signers: &[&str]| {
+        governance(fixture.chain.id, 50, 1, parameters(&[("weight_floor", 9000)]), signers)
+    };
     let items =
         vec![change(&["admin-1"]), change(&["admin-1", "det-1"]), change(&["admin-1", "admin-2", "det-1"])];
     let complete = change(&["admin-3", "admin-1"]);
@@ -165,7 +168,7 @@ fn removed_administrators_lose_authority_within_the_block() {
     let mut fixture = fixture(&[]);
     let id = fixture.chain.id;
     let step = |nonce, value, signers: &[&str]| {
-        governance(id, 50, nonce, parameters(&[("deny_score", value)]), signers)
+        governance(id, 50, nonce, parameters(&[("weight_floor", value)]), signers)
     };
     let new = administrators(1, &[key_list("admin-1"), key_list("admin-4")]);
     let codes = fixture.block(
@@ -312,10 +315,12 @@ fn the_longest_overlap_is_ten_million_heights() {
 
 #[test]
 fn renewed_key_inherits_terms_and_conduct() {
-    let det = Account::producer("det-1", "acme").standing(4000).denies_alone();
+    let det = Account::producer("det-1", "acme").standing(9000).in_group("trusted");
     let analyst = Account::analyst("ana", "acme");
     let mut fixture = fixture(&[&det, &analyst]);
-    let found = event(&det, 0, 1, NOW, "user", "mallory");
+    fixture.set_policy(NOW, TRUSTED, Mode::Enabled);
+    let mut found = event(&det, 0, 1, NOW, "user", "mallory");
+    found.severity_id = 6;
     let verdict = cybermesh_effects::items::with_verdict(
         event(&analyst, 0, 1, NOW, "user", "mallory"),
         "Verdict.FalsePositive.v1",
@@ -323,14 +328,14 @@ fn renewed_key_inherits_terms_and_conduct() {
     );
     fixture.block(NOW, vec![signed(&det, &found), signed(&analyst, &verdict)]);
     let old: Conduct = fixture.row(&keys::conduct(det.id())).unwrap();
-    assert_eq!((old.bp, old.streams), (8000, 1));
+    assert_eq!((old.rules.sum(NOW), old.refuted.sum(NOW), old.streams), (1, 1, 1));
     let next = with_key_list(&det, key_list("det-1b"));
     act(&mut fixture, 1, &[renew(det.kid(), &next.key.key_list, 9)]);
     let conduct: Conduct = fixture.row(&keys::conduct(next.id())).unwrap();
-    assert_eq!((conduct.bp, conduct.streams), (8000, 0), "the new key inherits conduct, but no streams");
+    assert_eq!(conduct, Conduct { streams: 0, ..old }, "the new key inherits conduct, but no streams");
     let (old, new) = (key_row(&fixture, det.kid()).unwrap(), key_row(&fixture, next.kid()).unwrap());
     let mut terms = old.terms[0].clone();
-    terms.from = Height::new(2);
+    terms.from = Height::new(3);
     assert_eq!(
         (new.role, new.tenant, new.subject, new.terms.to_vec()),
         (old.role, old.tenant, old.subject, vec![terms])

@@ -1,6 +1,7 @@
 //! Tests the notes about changed rules, and the people that they name.
 
 use cybermesh_effects::items::{id, with_verdict};
+use cybermesh_effects::policies::TRUSTED;
 use cybermesh_model::history::ChangedRule;
 use cybermesh_model::rows::RuleAction::{Allow, Deny};
 use cybermesh_model::rows::{Mode, Origin};
@@ -10,10 +11,10 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use crate::policies::at_once;
 use crate::site::{DAY, EVE, HOUR, Site};
 
-/// Describes the changes of the newest block, such as `proposal approved by bob`.
+/// Describes the changes of the newest block, such as `pending rule approved by bob`.
 fn story(site: &Site) -> Vec<String> {
     let describe = |changed: &ChangedRule| {
-        let what = if changed.held.is_some() { "proposal" } else { "rule" };
+        let what = if changed.held.is_some() { "pending rule" } else { "rule" };
         let by = changed.by.as_ref().map_or(changed.rule.origin.name(), |person| person.owner.as_str());
         format!("{what} {} by {by}", changed.kind.name())
     };
@@ -50,41 +51,41 @@ fn approval_names_the_approver_and_its_result_names_the_proposer() {
     let mut site = Site::new();
     site.set("approvals", 2);
     site.make("ann", "Allow", "*", EVE);
-    assert_eq!(story(&site), ["proposal proposed by ann"]);
-    assert_eq!(site.approve("ann-2", &site.proposal()), Code::RuleOwnProposal);
+    assert_eq!(story(&site), ["pending rule proposed by ann"]);
+    assert_eq!(site.approve("ann-2", &site.pending_rule()), Code::RuleOwnRequest);
     assert_eq!(story(&site), [""; 0]);
-    site.approve("bob", &site.proposal());
-    assert_eq!(story(&site), ["proposal approved by bob", "rule made by ann"]);
+    site.approve("bob", &site.pending_rule());
+    assert_eq!(story(&site), ["pending rule approved by bob", "rule made by ann"]);
     site.lift("bob", Allow, "*", EVE);
-    assert_eq!(story(&site), ["proposal proposed by bob"]);
-    site.approve("ann", &site.proposal());
-    assert_eq!(story(&site), ["proposal approved by ann", "rule lifted by bob"]);
+    assert_eq!(story(&site), ["pending rule proposed by bob"]);
+    site.approve("ann", &site.pending_rule());
+    assert_eq!(story(&site), ["pending rule approved by ann", "rule lifted by bob"]);
 }
 
 #[test]
 fn approval_that_finds_no_room_leaves_no_note() {
-    let mut site = Site::new();
+    let mut site = Site::new().and(TRUSTED);
     site.set("approvals", 2);
     site.report(&["sole"], "198.48.0.0/12", 6);
     site.make("ann", "Deny", "acme", EVE);
     site.set("rules_max", 1);
-    assert_eq!(site.approve("ann", &site.proposal()), Code::RuleFull);
+    assert_eq!(site.approve("ann", &site.pending_rule()), Code::RuleFull);
     assert_eq!(story(&site), [""; 0]);
 }
 
 #[test]
-fn proposal_of_a_policy_is_approved_withdrawn_or_expires() {
+fn pending_rule_of_a_policy_is_approved_withdrawn_or_expires() {
     let mut site = Site::with(&at_once("propose"));
     site.fail("a", 1);
-    assert_eq!(story(&site), ["proposal proposed by policy"]);
+    assert_eq!(story(&site), ["pending rule proposed by policy"]);
     site.wait(DAY);
-    assert_eq!(story(&site), ["proposal expired by policy"]);
+    assert_eq!(story(&site), ["pending rule expired by policy"]);
     site.fail(EVE, 1);
     site.lift("cy", Deny, "acme", EVE);
-    assert_eq!((story(&site), reason(&site)), (vec!["proposal withdrawn by cy".into()], "test".into()));
+    assert_eq!((story(&site), reason(&site)), (vec!["pending rule withdrawn by cy".into()], "test".into()));
     site.fail("b", 1);
-    site.approve("cy", &site.proposal());
-    assert_eq!(story(&site), ["proposal approved by cy", "rule made by cy"]);
+    site.approve("cy", &site.pending_rule());
+    assert_eq!(story(&site), ["pending rule approved by cy", "rule made by cy"]);
     assert_eq!(site.last.changed_rules[1].rule.cause.as_ref().unwrap().policy.to_string(), "acme/ssh");
 }
 
@@ -95,31 +96,18 @@ fn removal_of_a_policy_lifts_its_rule_and_says_why() {
     assert_eq!(story(&site), ["rule made by policy"]);
     site.put("acme/ssh", "", Mode::Removed);
     assert_eq!(story(&site), ["rule lifted by policy"]);
-    assert_eq!(reason(&site), "its policy rule is no longer in force");
+    assert_eq!(reason(&site), "its clause is no longer in force");
 }
 
 #[test]
-fn score_renews_its_rule_and_a_verdict_that_lifts_it_names_the_analyst() {
-    let mut site = Site::new();
+fn verdict_that_lifts_a_rule_names_the_analyst() {
+    let mut site = Site::new().and(TRUSTED);
     let finding = Event { severity_id: 6, ..site.event("sole", "eve") };
     site.apply(std::slice::from_ref(&finding));
-    assert_eq!(story(&site), ["rule made by score"]);
-    site.wait(site.rule().due_ms() - site.now);
-    assert_eq!(story(&site), ["rule renewed by score"]);
+    assert_eq!(story(&site), ["rule made by policy"]);
+
     let verdict = with_verdict(site.event("analyst", "eve"), "Verdict.FalsePositive.v1", id(&finding));
     site.apply(&[verdict]);
     assert_eq!(story(&site), ["rule lifted by analyst"]);
-    assert_eq!(site.last.changed_rules[0].rule.origin, Origin::Score);
-}
-
-#[test]
-fn verdict_on_the_joint_score_does_not_show_its_analyst_to_other_tenants() {
-    let mut site = Site::new();
-    site.set("shared_findings", 1);
-    let findings = ["det", "globex"].map(|name| Event { severity_id: 6, ..site.event(name, EVE) });
-    site.apply(&findings);
-    assert_eq!(site.rule().scope.as_str(), "*");
-    let verdict = with_verdict(site.event("analyst", EVE), "Verdict.Refute.v1", id(&findings[0]));
-    site.apply(&[verdict]);
-    assert_eq!(story(&site), ["rule lifted by score"]);
+    assert_eq!(site.last.changed_rules[0].rule.origin, Origin::Policy);
 }

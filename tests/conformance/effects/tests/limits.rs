@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use cybermesh_effects::codes;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::applied::Applied;
+use cybermesh_model::protected::site_of;
 use cybermesh_model::rows::{
-    Origin, Proposal, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, decode, keys,
+    Conduct, Origin, PendingRule, Room, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, Used, decode, keys,
 };
-use cybermesh_model::score::ScoreRow;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::scope::tenant_of;
@@ -52,10 +52,13 @@ fn left_out(applied: &Applied) -> Vec<String> {
 
 #[test]
 fn score_above_the_limit_evicts_the_oldest_score_without_a_rule_of_its_own_tenant() {
-    let mut tenants = Tenants::new();
+    let mut tenants = Tenants::scoring();
     tenants.set("scores_max", 3);
     report(&mut tenants, &[(&["b-1"], "oldest"), (A, "ruled")]);
+    // The second finding about `renewed` comes after the first has decayed by more than a sixteenth.
+    tenants.set("half_life_ms", 60_000);
     for name in ["renewed", "old", "renewed"] {
+        tenants.now += 10_000;
         assert_eq!(report(&mut tenants, &[(&["a-1"], name)]).evicted, 0);
     }
     assert_eq!(report(&mut tenants, &[(&["a-1"], "new")]).evicted, 1);
@@ -65,17 +68,17 @@ fn score_above_the_limit_evicts_the_oldest_score_without_a_rule_of_its_own_tenan
 
 #[test]
 fn oldest_score_with_a_finding_in_the_same_block_is_not_evicted() {
-    let mut tenants = Tenants::new();
+    let mut tenants = Tenants::scoring();
     tenants.set("scores_max", 2);
     report(&mut tenants, &[(&["a-1"], "back")]);
     report(&mut tenants, &[(&["a-1"], "old")]);
-    report(&mut tenants, &[(&["a-1"], "new"), (&["a-1"], "back")]);
+    report(&mut tenants, &[(&["a-1"], "new"), (&["a-2"], "back")]);
     assert_eq!(scored(&tenants, "a"), ["back", "new"]);
 }
 
 #[test]
 fn tenant_above_a_lowered_limit_shrinks_with_each_new_score() {
-    let mut tenants = Tenants::new();
+    let mut tenants = Tenants::scoring();
     for name in ["1", "2", "3", "4", "5"] {
         report(&mut tenants, &[(&["a-1"], name)]);
     }
@@ -88,33 +91,21 @@ fn tenant_above_a_lowered_limit_shrinks_with_each_new_score() {
 
 #[test]
 fn block_writes_one_audit_entry_for_all_automatic_rules_above_the_limit() {
-    let mut tenants = Tenants::new();
+    let mut tenants = Tenants::scoring();
     tenants.set("rules_max", 1);
     assert!(left_out(&report(&mut tenants, &[(A, "first")])).is_empty());
     let applied = report(&mut tenants, &[(B, "first"), (B, "x"), (A, "x"), (A, "x"), (A, "y")]);
     assert_eq!(left_out(&applied), ["3 of a b"]);
-    assert_eq!((tenants.rules().concat(), tenants.holders(&user("x")).len()), ("ab".into(), 0));
+    assert_eq!(tenants.rules(), ["a", "b"]);
 
-    tenants.wait(24 * HOUR);
-    assert!(left_out(&report(&mut tenants, &[(A, "first")])).is_empty(), "a renewal needs no room");
-    tenants.wait(24 * HOUR);
-    assert_eq!(left_out(&report(&mut tenants, &[(A, "x"), (B, "x")])), ["1 of a"]);
-    assert_eq!(tenants.holders(&user("x")), ["b>b"], "the rule of the faded score made room");
-}
-
-#[test]
-fn rule_of_the_joint_score_stays_with_its_tenant_if_the_rules_for_all_are_full() {
-    let mut tenants = Tenants::new();
-    tenants.set("shared_findings", 1);
-    tenants.set("rules_max", 1);
-    report(&mut tenants, &[(&["a-1", "b-1"], "first"), (A, "eve")]);
-    assert_eq!(left_out(&report(&mut tenants, &[(B, "eve")])), ["1 of *"]);
-    assert_eq!(tenants.holders(&user("eve")), ["*>a"]);
+    tenants.wait(HOUR);
+    assert_eq!(left_out(&report(&mut tenants, &[(A, "first"), (A, "x"), (B, "x")])), ["1 of a"]);
+    assert_eq!(tenants.rule_rows()[1].subject, user("x"), "the expired rule made room");
 }
 
 #[test]
 fn request_above_the_limit_is_refused_and_automatic_rules_count_apart() {
-    let mut tenants = Tenants::new();
+    let mut tenants = Tenants::scoring();
     tenants.set("rules_max", 1);
     report(&mut tenants, &[(A, "automatic")]);
     let steps = [
@@ -140,7 +131,7 @@ fn request_above_the_limit_is_refused_and_automatic_rules_count_apart() {
 }
 
 #[test]
-fn counts_and_holders_match_the_rules_after_every_block_of_a_hostile_scenario() {
+fn counts_of_tenants_and_keys_match_the_rules_after_every_block_of_a_hostile_scenario() {
     let mut automatic = 0;
     for seed in 0..6 {
         let (mut scenario, mut chain) = Scenario::new(seed);
@@ -149,8 +140,8 @@ fn counts_and_holders_match_the_rules_after_every_block_of_a_hostile_scenario() 
             chain.block(scenario.now_ms, items);
             let rules: Vec<RuleRow> =
                 chain.rows(Space::Rules).iter().map(|(key, value)| decode(key, value).unwrap()).collect();
-            let proposals: Vec<Proposal> =
-                chain.rows(Space::Proposals).iter().map(|(key, value)| decode(key, value).unwrap()).collect();
+            let pending_rules: Vec<PendingRule> =
+                chain.rows(Space::Pending).iter().map(|(key, value)| decode(key, value).unwrap()).collect();
             let mut paths = BTreeMap::new();
             for rule in rules.iter().filter(|rule| rule.scope.as_str().contains('/')) {
                 *paths.entry(rule.scope.clone()).or_insert(0) += 1;
@@ -162,29 +153,41 @@ fn counts_and_holders_match_the_rules_after_every_block_of_a_hostile_scenario() 
                 let is_own = |scope: &str| Some(tenant_of(scope)) == scope_of(&key);
                 let own = rules
                     .iter()
-                    .chain(proposals.iter().map(|proposal| &proposal.rule))
+                    .chain(pending_rules.iter().map(|pending| &pending.rule))
                     .filter(|rule| is_own(rule.scope.as_str()) && rule.action != RuleAction::Suspend);
                 let count = |origin| own.clone().filter(|rule| rule.origin == origin).count() as u64;
                 let expected = RuleCounts {
-                    automatic: count(Origin::Score) + count(Origin::Policy),
+                    automatic: room(&rules, &pending_rules, |rule| {
+                        rule.origin == Origin::Policy && is_own(rule.scope.as_str())
+                    }),
                     requested: count(Origin::Requested),
                     scopes: paths.keys().filter(|path| is_own(path.as_str())).count() as u64,
                 };
                 assert_eq!(decode(&key, &value), Ok(expected), "seed {seed}");
             }
-            let mut held = Vec::new();
-            for (key, value) in chain.rows(Space::Subjects) {
-                if let Some(scope) = decode::<ScoreRow>(&key, &value).unwrap().rule {
-                    held.push(
-                        [&keys::subtree(Space::Rules, scope.as_str()), keys::name_of(&key), &[0, 1]].concat(),
-                    );
-                }
+            for (key, value) in chain.rows(Space::Conduct) {
+                let pays = |rule: &RuleRow| rule.payer().is_some_and(|kid| key.ends_with(kid.0.as_bytes()));
+                let conduct: Conduct = decode(&key, &value).unwrap();
+                assert_eq!(conduct.room, room(&rules, &pending_rules, pays), "seed {seed}");
+                automatic += conduct.room.rules.all;
             }
-            held.sort();
-            let expected = rules.iter().filter(|rule| rule.origin == Origin::Score).map(RuleRow::key);
-            assert_eq!(held, expected.collect::<Vec<_>>(), "seed {seed}");
-            automatic += held.len();
         }
     }
     assert!(automatic > 100, "the scenarios had only {automatic} automatic rules");
+}
+
+/// Returns the room that the chosen rules and pending rules take.
+fn room(rules: &[RuleRow], pending: &[PendingRule], is_chosen: impl Fn(&RuleRow) -> bool) -> Room {
+    let add = |used: Used, rule: &RuleRow| Used {
+        all: used.all + 1,
+        ipv6: used.ipv6 + u64::from(site_of(&rule.subject).is_some()),
+    };
+    Room {
+        rules: rules.iter().filter(|rule| is_chosen(rule)).fold(Used::default(), add),
+        pending: pending
+            .iter()
+            .map(|found| &found.rule)
+            .filter(|rule| is_chosen(rule))
+            .fold(Used::default(), add),
+    }
 }

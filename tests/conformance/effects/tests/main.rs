@@ -2,23 +2,27 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 mod access;
+mod budgets;
 mod bundles;
+mod commands;
 mod costs;
 mod coverage;
 mod determinism;
 mod effects;
 mod enrolment;
+mod entries;
 mod fleet;
 mod gaps;
 mod governance;
 mod history;
+mod largest;
 mod limits;
 mod members;
 mod migration;
 mod outbound;
+mod pending;
 mod policies;
 mod policy_changes;
-mod proposals;
 mod quotas;
 mod readers;
 mod redrive;
@@ -31,6 +35,7 @@ mod subtrees;
 mod tenants;
 mod totality;
 mod upgrades;
+mod verdicts;
 mod whatif;
 mod years;
 

@@ -17,7 +17,7 @@ use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::control::v1::{
-    EventRecord, Leaf, Migration, PolicyRule, Redrive, Reputation, SetPolicy,
+    EventRecord, Leaf, Migration, Redrive, Reputation, RuleRecord, SetPolicy,
 };
 use cybermesh_proto::message::pb::event::v1::{Event, Label};
 use cybermesh_proto::wire::encode_canonical;
@@ -114,8 +114,12 @@ fn migrated_event_has_the_effect_of_the_same_event_from_its_producer() {
     let effect = |applied: &Applied| {
         let scores =
             records::<Reputation>(applied, Topic::Reputation).into_iter().map(|score| score.score_bp);
-        let rule = records::<PolicyRule>(applied, Topic::Policy).remove(0);
-        ((Vec::from_iter(scores), rule.subject, rule.action, rule.expires_at_ms), rule.reason, rule.rests_on)
+        let rule = records::<RuleRecord>(applied, Topic::Policy).remove(0);
+        (
+            (Vec::from_iter(scores), rule.subject.clone(), rule.action, rule.expires_at_ms),
+            rule.describe(),
+            rule.rests_on,
+        )
     };
     let ((effect, reason, rests_on), (expected, plain_reason, _)) = (effect(&migrated), effect(&direct));
     assert_eq!(effect, expected);

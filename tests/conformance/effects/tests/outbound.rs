@@ -3,29 +3,30 @@
 use std::collections::BTreeMap;
 
 use cybermesh_effects::chain::BEGIN_MS;
-use cybermesh_effects::items::{event, governance, id, signed, with_verdict};
+use cybermesh_effects::items::{event, governance, signed};
+use cybermesh_effects::policies::{TRUSTED, compiled};
 use cybermesh_effects::proofs::History;
-use cybermesh_effects::system_items::{log_report, parameters, two_votes, validators};
+use cybermesh_effects::system_items::{log_report, set_policy, two_votes, validators};
 use cybermesh_effects::{Account, Setup, TestChain, outbound_leaf};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::outbound::{commits, heads, name, partition};
 use cybermesh_fixtures::fake::validator;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_model::chain::TOPICS;
-use cybermesh_model::rows::keys;
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{Mode, keys};
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::{Item, OutboxHeads};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
-use cybermesh_proto::message::pb::control::v1::{AuditRecord, EventRecord, PolicyRule, Reputation};
+use cybermesh_proto::message::pb::control::v1::{AuditRecord, EventRecord, Reputation};
 use prost::Message as _;
 
 const NOW: u64 = BEGIN_MS + 1000;
 const EVENTS: u16 = 4;
-const POLICY: u16 = 6;
 const REPUTATION: u16 = 7;
 
 /// A seeded generator of valid and invalid events, evidence, redrives and reports, which together cover all
@@ -40,7 +41,7 @@ struct Generator {
 
 impl Generator {
     fn new(seed: u64) -> Self {
-        let det = Account::producer("det-1", "acme").denies_alone();
+        let det = Account::producer("det-1", "acme").in_group("trusted");
         let accounts = vec![det.clone(), operator()];
         let history = History::new(TestChain::new(&Setup { accounts, partitions: 12, ..Setup::default() }));
         Self { history, rng: Rng::new(seed), det, seq: 0, bad: Vec::new() }
@@ -49,6 +50,10 @@ impl Generator {
     fn block(&mut self, now: u64) -> (Vec<Item>, Applied) {
         let mut items: Vec<_> = (0..self.rng.below(6)).map(|_| self.event(now)).collect();
         let height = self.history.height() + 1;
+        if height == 1 {
+            let action = set_policy(&compiled(TRUSTED), 0, Mode::Enabled);
+            items.push(governance(self.history.fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]));
+        }
         if self.rng.once_in(9) {
             items.push(two_votes(&self.history.fixture, 2, 0, height));
         }
@@ -285,59 +290,6 @@ fn records<M: prost::Message + Default>(
 }
 
 #[test]
-fn scope_change_lifts_the_rule_of_the_old_scope() {
-    let [acme, globex] = ["acme", "globex"].map(|tenant| Account::producer(tenant, tenant).denies_alone());
-    let analyst = Account::analyst("ana", "globex");
-    let accounts = vec![acme.clone(), globex.clone(), analyst.clone()];
-    let mut fixture = TestChain::new(&Setup { accounts, partitions: 12, ..Setup::default() });
-    let share = parameters(&[("shared_findings", 1)]);
-    fixture.block(NOW, vec![governance(fixture.chain.id, 50, 1, share, &["admin-1", "admin-2"])]);
-    let finding = |account: &Account, seq, now| {
-        let mut event = event(account, 0, seq, now, "ip", "198.51.100.1");
-        event.severity_id = 6;
-        event
-    };
-    let (minute, hour) = (60_000, 3_600_000);
-    let second = finding(&globex, 1, NOW + minute);
-    let refuted =
-        with_verdict(event(&analyst, 0, 1, NOW, "ip", "198.51.100.1"), "Verdict.Refute.v1", id(&second));
-    let steps = [
-        (NOW, Some(signed(&acme, &finding(&acme, 1, NOW)))),
-        (NOW + minute, Some(signed(&globex, &second))),
-        (NOW + 2 * minute, Some(signed(&analyst, &refuted))),
-        (NOW + hour - minute, Some(signed(&acme, &finding(&acme, 2, NOW + hour - minute)))),
-        (NOW + 72 * hour, None),
-    ];
-    let (mut active, mut scopes) = (BTreeMap::new(), Vec::new());
-    for (now, item) in steps {
-        let items: Vec<_> = item.into_iter().collect();
-        let applied = fixture.batches(now, vec![items.clone()]);
-        for (key, rule) in records::<PolicyRule>(&items, &applied, POLICY, now) {
-            scopes.push((rule.scope.clone(), rule.lifted));
-            if rule.lifted {
-                active.remove(&key)
-            } else {
-                active.insert(key, rule)
-            };
-        }
-    }
-    let created = |scope: &str| (scope.to_owned(), false);
-    let lifted = |scope: &str| (scope.to_owned(), true);
-    // The rule for `*` is renewed before it moves.
-    let expected = [
-        created("acme"),
-        lifted("acme"),
-        created("*"),
-        created("*"),
-        lifted("*"),
-        created("acme"),
-        lifted("acme"),
-    ];
-    assert_eq!(scopes, expected);
-    assert_eq!(active, BTreeMap::new());
-}
-
-#[test]
 fn a_score_that_only_fades_is_known_from_its_last_record() {
     let accounts = ["det-1", "det-2"].map(|name| Account::producer(name, "acme"));
     let mut fixture = TestChain::new(&Setup { accounts: accounts.to_vec(), ..Setup::default() });
@@ -358,9 +310,9 @@ fn a_score_that_only_fades_is_known_from_its_last_record() {
         let now = NOW + halvings * reputation.half_life_ms;
         let applied = fixture.batches(now + 1, vec![vec![]]);
         assert_eq!(applied.outbound.len(), 0);
-        let record: ScoreRow = fixture.row(&keys::score("acme", &subject)).unwrap();
+        let record: SubjectRow = fixture.row(&keys::score("acme", &subject)).unwrap();
         assert_eq!(
-            u32::from(record.score(now, reputation.half_life_ms)),
+            u32::from(record.score(now, &Parameters::default()).bp),
             known,
             "after {halvings} half-lives"
         );

@@ -1,24 +1,27 @@
-//! Tests what policies count, and which rules they and the score then make.
+//! Tests what policies count, and which rules they then make.
 
 use cybermesh_effects::items::{id, with_verdict};
+use cybermesh_effects::policies::TRUSTED;
 use cybermesh_effects::system_items::set_groups;
 use cybermesh_executor::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{Held, Mode, Origin, RuleAction};
 use cybermesh_proto::Code;
-use cybermesh_proto::message::pb::control::v1::{DeadLetter, PolicyRule};
+use cybermesh_proto::message::pb::control::v1::{DeadLetter, RuleRecord};
 use cybermesh_proto::message::pb::event::v1::Event;
 
-use crate::site::{DAY, EVE, HOUR, MINUTE, SECOND, Site, VAULT, account, key_of, labelled, on_failure, sign};
+use crate::site::{
+    DAY, EVE, HOUR, MINUTE, SCORE, SECOND, Site, VAULT, account, key_of, labelled, on_failure, sign,
+};
 
 const PAIR: &[&str] = &["det", "det-2"];
 
-/// Returns a policy rule that blocks after `count` failed logins in a minute.
+/// Returns a clause that blocks after `count` failed logins in a minute.
 pub fn ssh(count: u8) -> String {
     on_failure(&format!("count: {count}, within: 1m, action: block, for: [10m, 1h, 1d]"))
 }
 
-/// Returns a policy rule that acts on the first failed login.
+/// Returns a clause that acts on the first failed login.
 pub fn at_once(action: &str) -> String {
     on_failure(&format!("action: {action}, for: 10m"))
 }
@@ -41,10 +44,13 @@ fn twentieth_event_blocks_and_the_rule_names_its_cause() {
     assert_eq!((rule.origin, rule.action, rule.scope.as_str()), (Origin::Policy, RuleAction::Deny, "acme"));
     assert_eq!((rule.expires_ms, rule.rests_on.to_vec()), (site.now + 10 * MINUTE, vec![id(&last)]));
     let cause = rule.cause.unwrap();
-    assert_eq!((cause.policy.to_string().as_str(), cause.rule.as_str()), ("acme/ssh", "guessing"));
+    assert_eq!((cause.policy.to_string().as_str(), cause.clause.as_str()), ("acme/ssh", "guessing"));
     assert_eq!((cause.revision, cause.count, cause.offence), (1, 20, 1));
-    let [record]: [PolicyRule; 1] = site.records(Topic::Policy).try_into().unwrap();
-    assert_eq!(record.reason, "policy acme/ssh revision 1, rule guessing: 20 events in 41 s, offence 1");
+    let [record]: [RuleRecord; 1] = site.records(Topic::Policy).try_into().unwrap();
+    assert_eq!(
+        record.describe(),
+        "policy acme/ssh revision 1, clause guessing: 20 events in 41 s, offence 1"
+    );
     assert_eq!((site.activity("acme/ssh").matches, site.activity("acme/ssh").blocks), (vec![20], 1));
 }
 
@@ -63,7 +69,7 @@ fn window_slides_with_each_event() {
         site.wait(31 * SECOND);
         site.fail(EVE, 1);
     }
-    assert_eq!((site.rules(), site.row(EVE).counters[0].events.len()), (vec![], 6));
+    assert_eq!((site.rules(), site.row(EVE).counters[0].counts.len()), (vec![], 6));
     site.wait(29 * SECOND);
     site.fail(EVE, 1);
     assert_eq!(site.ruled(), [EVE]);
@@ -85,7 +91,11 @@ fn distinct_counts_each_value_once_and_no_missing_value() {
     try_user(&mut site, "guest");
     assert_eq!(site.rules(), [], "`admin` has left the window");
     try_user(&mut site, "oracle");
-    assert!(site.rule().reason.as_slice().ends_with(b"3 distinct values in 50 s, offence 1"));
+    assert!(
+        site.records::<RuleRecord>(Topic::Policy)[0]
+            .describe()
+            .ends_with("3 distinct values in 50 s, offence 1")
+    );
 }
 
 #[test]
@@ -207,6 +217,7 @@ fn new_revision_reads_no_older_counter_or_offence() {
 #[test]
 fn policies_with_equal_revision_numbers_and_positions_count_apart() {
     let mut site = Site::with("");
+    site.enable("acme/ssh", "");
     site.enable("acme/ssh", &ssh(4));
     site.enable("*/ssh", &ssh(4));
     assert_eq!(site.policies("acme").changes, site.policies("*").changes);
@@ -273,7 +284,7 @@ fn denied_event_has_a_dead_letter_with_the_message_and_no_other_effect() {
     );
     let leaf = cybermesh_effects::outbound_leaf(&[sign(&event)], &site.last, rows[0], site.now);
     let letter: DeadLetter = prost::Message::decode(leaf.value.as_slice()).unwrap();
-    assert_eq!(letter.message, "policy acme/ssh revision 1, rule guessing: Ask the owner");
+    assert_eq!(letter.message, "policy acme/ssh revision 1, clause guessing: Ask the owner");
     assert_eq!(letter.original, sign(&event).bytes());
     assert_eq!((site.rules(), site.row(EVE)), (vec![], Default::default()));
     let matches = ["*/first", "acme/ssh", "acme/unreached"].map(|id| site.activity(id).matches);
@@ -326,8 +337,8 @@ fn count_only_adds_to_the_matches() {
 
 #[test]
 fn shadow_policy_only_proposes_and_counts() {
-    let mut site = Site::new();
-    let fields = r#"score: off, never_block: [{user: friend}, {user: scored}], rules: [
+    let mut site = Site::new().and(SCORE);
+    let fields = r#"never_block: [{user: friend}, {user: scored}], rules: [
         {name: a, condition: 'event.severity_id == 1', action: block, for: 1h},
         {name: b, condition: 'event.severity_id == 1', action: quarantine, for: 1h},
         {name: c, condition: 'event.severity_id == 1', action: deny},
@@ -336,10 +347,10 @@ fn shadow_policy_only_proposes_and_counts() {
     site.fail("friend", 1);
     site.fail(EVE, 1);
     assert_eq!((site.rules(), site.held()), (vec![], vec![Held::Shadow; 2]));
-    assert_eq!(site.records::<PolicyRule>(Topic::Policy), []);
+    assert_eq!(site.records::<RuleRecord>(Topic::Policy), []);
     assert_eq!((site.score(EVE), site.activity("acme/ssh").matches), (100, vec![2; 4]));
     site.report(PAIR, "scored", 6);
-    assert_eq!(site.ruled(), ["scored"], "a shadow's `score` and `never_block` have no effect on others");
+    assert_eq!(site.ruled(), ["scored"], "a shadow's `never_block` has no effect on others");
 }
 
 #[test]
@@ -347,46 +358,52 @@ fn disabled_policy_does_nothing() {
     let mut site = Site::new();
     site.put("acme/ssh", &at_once("block"), Mode::Disabled);
     site.fail(EVE, 1);
-    assert_eq!((site.rules(), site.proposals(), site.activity("acme/ssh").matches), (vec![], vec![], vec![]));
+    assert_eq!(
+        (site.rules(), site.pending_rules(), site.activity("acme/ssh").matches),
+        (vec![], vec![], vec![])
+    );
 }
 
 #[test]
-fn quarantined_producer_and_key_without_standing_and_evidence_are_not_counted() {
+fn quarantined_producer_and_key_without_standing_are_not_counted() {
     let mut site =
-        Site::with(r#"rules: [{name: a, condition: 'subject.kind == "ip"', action: block, for: 1h}]"#);
+        Site::with(r#"rules: [{name: a, condition: 'subject.kind == "ip"', action: block, for: 1h}]"#)
+            .and(TRUSTED);
     site.report(&["sole"], &key_of("det-2"), 6);
-    let evidence = Event { r#type: "Evidence.Log.v1".into(), ..site.event("det", EVE) };
-    let events = [site.event("det-2", EVE), site.event("mute", EVE), evidence];
+
+    let events = [site.event("det-2", EVE), site.event("mute", EVE)];
     site.apply(&events);
-    assert_eq!((site.rule().origin, site.activity("acme/ssh").matches), (Origin::Score, vec![3]));
+    assert_eq!((site.rule().action, site.activity("acme/ssh").matches), (RuleAction::Quarantine, vec![2]));
 }
 
-/// Reports each subject to the score and to a policy rule. Returns the subjects that get a rule or a proposal.
+/// Reports each subject to the score and to a clause. Returns the subjects that get a rule or a pending rule.
 fn unspared<'a>(site: &mut Site, subjects: &[&'a str]) -> Vec<&'a str> {
     site.enable("acme/block", &at_once("block"));
     site.enable("acme/propose", &at_once("propose"));
     let is_hit = |about: &&str| {
-        let before = site.rules().len() + site.proposals().len();
+        let before = site.rules().len() + site.pending_rules().len();
         site.fail(about, 1);
         site.report(PAIR, about, 6);
-        let added = site.rules().len() + site.proposals().len() - before;
-        assert!(matches!(added, 0 | 3), "{about} has {added} rules and proposals");
+        let added = site.rules().len() + site.pending_rules().len() - before;
+        // The rule of the policy `score` replaces a shorter deny, and stands beside one if it is pending or a quarantine.
+        assert!(matches!(added, 0 | 2 | 3), "{about} has {added} rules and pending rules");
         added > 0
     };
     subjects.iter().copied().filter(is_hit).collect()
 }
 
 #[test]
-fn protected_subject_gets_neither_rule_nor_proposal() {
+fn protected_subject_gets_neither_rule_nor_pending_rule() {
     let subjects =
         [VAULT, "192.0.2.0/24", "127.0.0.1", "fe80::1", "32.0.0.0/7", "validator node-1", "192.0.2.8"];
-    assert_eq!(unspared(&mut Site::new(), &subjects), ["192.0.2.8"]);
+    assert_eq!(unspared(&mut Site::new().and(SCORE), &subjects), ["192.0.2.8"]);
 }
 
 #[test]
 fn never_block_spares_its_entries_and_every_prefix_and_notation_that_covers_them() {
     let mut site =
-        Site::with("never_block: [198.51.100.64/26, 203.0.113.7, '2001:db8:1::/56', {user: breakglass}]");
+        Site::with("never_block: [198.51.100.64/26, 203.0.113.7, '2001:db8:1::/56', {user: breakglass}]")
+            .and(SCORE);
     let spared = [
         "198.51.100.64 198.51.100.127 198.51.100.96/27 198.51.100.0/24 198.51.0.0/16 203.0.113.7 203.0.113.0/24",
         "::ffff:203.0.113.7 64:ff9b::203.0.113.7 2002:cb00:7107::1",
@@ -399,26 +416,34 @@ fn never_block_spares_its_entries_and_every_prefix_and_notation_that_covers_them
 
 #[test]
 fn never_block_binds_neither_operators_nor_other_tenants() {
-    let mut site = Site::with("never_block: [203.0.113.7]");
+    let mut site = Site::with("never_block: [203.0.113.7]").and(SCORE);
     site.report(&["globex", "globex-2"], EVE, 6);
     assert_eq!(site.make("cy", "Deny", "acme", EVE), Code::EventApplied);
     assert_eq!(site.ruled(), [EVE; 2]);
 }
 
 #[test]
-fn joint_score_spares_the_never_block_of_every_tenant() {
-    let mut site = Site::new();
-    site.set("shared_findings", 1);
-    site.report(&["det", "globex"], "earlier", 6);
-    site.enable("globex/own", "never_block: [{user: earlier}, {user: later}]");
-    site.report(&["det", "globex"], "later", 6);
-    site.report(&["det", "globex"], "eve", 6);
-    assert_eq!((site.ruled(), site.rule().scope.as_str()), (vec!["eve".into()], "*"));
+fn administrators_change_the_protected_subjects_of_the_genesis() {
+    let mut site = Site::with(&at_once("block"));
+    site.fail(EVE, 1);
+    site.make("cy", "Deny", "acme", EVE);
+    site.make("cy", "Allow", "acme", EVE);
+    assert_eq!(site.make("cy", "Deny", "acme", VAULT), Code::RuleProtected);
+
+    site.enable("*/protected", "protected: [203.0.113.0/24]");
+    site.fail(EVE, 1);
+    assert_eq!(site.rule().action, RuleAction::Allow, "the denies of both origins have ended");
+    assert_eq!(site.make("cy", "Deny", "acme", EVE), Code::RuleProtected);
+    assert_eq!(site.make("cy", "Deny", "acme", VAULT), Code::EventApplied);
+
+    site.put("*/protected", "protected: [203.0.113.0/24]", Mode::Shadow);
+    assert_eq!(site.make("cy", "Deny", "acme", EVE), Code::EventApplied);
+    assert_eq!(site.make("cy", "Deny", "acme", "127.0.0.1"), Code::RuleProtected);
 }
 
 #[test]
 fn new_chain_spares_private_ranges_and_public_resolvers_until_its_defaults_are_disabled() {
-    let mut site = Site::new();
+    let mut site = Site::new().and(SCORE);
     let subjects = "10.1.2.3 172.31.0.1 192.168.1.0/24 100.64.0.1 fd00::1 8.8.8.8 8.8.4.0/24 1.1.1.1 9.9.9.9 \
         208.67.222.222 2001:4860:4860::8888 2606:4700:4700::1111";
     let subjects = Vec::from_iter(subjects.split(' '));
@@ -442,57 +467,23 @@ fn policy_that_denies_everything_does_not_see_operators_and_analysts() {
 }
 
 #[test]
-fn policy_cannot_quarantine_a_key_or_change_the_thresholds_of_its_score() {
-    let mut site =
-        Site::with(&format!("score: {{deny: 1000, lift: 0, ttl: 30d}}, {}", at_once("quarantine")));
+fn only_a_clause_that_reads_the_score_quarantines_a_key() {
+    let mut site = Site::with(&at_once("quarantine")).and(SCORE);
     site.fail(&key_of("cy"), 1);
     site.report(PAIR, &key_of("cy"), 4);
     assert_eq!(site.rules(), []);
-    site.enable("acme/ssh", "score: off");
     site.report(PAIR, &key_of("cy"), 6);
-    assert_eq!(site.rule().expires_ms, site.now + HOUR);
+    assert_eq!((site.rule().expires_ms, site.conduct("cy").quarantined), (site.now + HOUR, true));
+    site.wait(HOUR);
+    assert!(!site.conduct("cy").quarantined);
 }
 
 #[test]
-fn thresholds_of_a_tenant_win_over_those_of_all_tenants() {
-    let mut site = Site::with("score: {deny: 7500, lift: 5000, ttl: 2h}");
-    site.enable("*/strict", "score: {deny: 7501, lift: 5000, ttl: 1h}");
-    site.report(&["det", "det-2", "globex", "globex-2"], EVE, 4);
-    let rule = site.rule();
-    assert_eq!((rule.scope.as_str(), rule.expires_ms), ("acme", site.now + 2 * HOUR));
-}
-
-#[test]
-fn score_that_is_turned_off_loses_its_rules_and_still_adds_up() {
-    let mut site = Site::new();
-    site.report(&["det", "det-2", "globex", "globex-2"], EVE, 6);
-    site.enable("acme/ssh", "score: off");
-    assert_eq!(site.records::<PolicyRule>(Topic::Policy)[0].reason, "a policy turned the score off");
-    site.report(PAIR, "later", 6);
-    assert_eq!((site.rule().scope.as_str(), site.score("later")), ("globex", 10_000));
-}
-
-#[test]
-fn rule_of_a_score_goes_on_without_a_gap_until_the_score_falls_below_lift() {
-    let mut site = Site::new();
-    site.report(PAIR, EVE, 5);
-    let first = site.rule();
-    while site.score(EVE) >= 6000 {
-        assert_eq!((site.rule().expires_ms, site.rule().height), (site.now + HOUR, first.height));
-        assert_eq!(site.last.due.unwrap().get(), (site.now + HOUR / 2) * 1000, "the renewal needs a block");
-        site.wait(HOUR / 2);
-        let [record]: [PolicyRule; 1] = site.records(Topic::Policy).try_into().unwrap();
-        assert_eq!(record.lifted, site.score(EVE) < 6000);
-    }
-    assert!(site.now > first.made_ms + DAY);
-    assert_eq!((site.rules(), site.activity("/").blocks), (vec![], 1));
-}
-
-#[test]
-fn late_renewal_keeps_the_rhythm_of_the_rule() {
-    let mut site = Site::new();
+fn score_without_its_policy_adds_up_and_makes_no_rule() {
+    let mut site = Site::new().and(SCORE);
     site.report(PAIR, EVE, 6);
-    let first = site.rule();
-    site.wait(5 * HOUR + 7 * MINUTE);
-    assert_eq!(site.rule().expires_ms, first.expires_ms + 5 * HOUR);
+    assert_eq!(site.ruled(), [EVE]);
+    site.put("*/score", "", Mode::Removed);
+    site.report(PAIR, "later", 6);
+    assert_eq!((site.rules(), site.score("later")), (vec![], 10_000));
 }

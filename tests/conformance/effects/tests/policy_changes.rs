@@ -3,9 +3,11 @@
 use cybermesh_effects::items::governance;
 use cybermesh_effects::policy_load::{for_worst, worst};
 use cybermesh_executor::tree::{part, prove};
-use cybermesh_model::condition::{Condition, FlagField, Likeness, Node, Operand, TextField};
+use cybermesh_model::condition::{
+    Condition, FlagField, Likeness, Node, NumberField, Operand, Order, TextField,
+};
 use cybermesh_model::policy::{Policy, check_totals};
-use cybermesh_model::rows::{Held, Mode, Origin, Policies, Review, Revision, Space, keys};
+use cybermesh_model::rows::{Held, Mode, Origin, Policies, Review, Revision, RuleAction, Space, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
@@ -62,10 +64,10 @@ fn policy_acts_from_the_next_item_of_its_block() {
     assert_eq!(site.block(items), [Code::EventApplied, Code::GovernanceApplied, Code::PolicyDenied]);
 }
 
-/// Returns a policy whose only policy rule has this condition.
+/// Returns a policy whose only clause has this condition.
 fn with_nodes(name: &str, nodes: Vec<Node>) -> Policy {
     let mut policy = policy(&format!("acme/{name}"), &on_failure("action: count"));
-    policy.rules[0].condition = Condition(nodes);
+    policy.clauses[0].condition = Condition(nodes);
     policy
 }
 
@@ -102,14 +104,15 @@ fn executor_refuses_a_tree_that_the_compiler_would_not_write() {
 
 #[test]
 fn executor_refuses_invalid_fields_and_bytes() {
-    let faults: [fn(&mut Policy); 8] = [
+    let faults: [fn(&mut Policy); 9] = [
+        |policy| policy.protected.push(subject(EVE)),
         |policy| policy.id.tenant = Text::new("nobody").unwrap(),
         |policy| policy.id.name = Text::new("a/b").unwrap(),
-        |policy| policy.rules.push(policy.rules[0].clone()),
-        |policy| policy.rules[0].trigger = None,
-        |policy| policy.rules[0].trigger.as_mut().unwrap().count = 0,
-        |policy| policy.rules[0].trigger.as_mut().unwrap().within_ms = DAY + 1,
-        |policy| policy.rules[0].trigger.as_mut().unwrap().for_ms.clear(),
+        |policy| policy.clauses.push(policy.clauses[0].clone()),
+        |policy| policy.clauses[0].trigger = None,
+        |policy| policy.clauses[0].trigger.as_mut().unwrap().count = 0,
+        |policy| policy.clauses[0].trigger.as_mut().unwrap().within_ms = DAY + 1,
+        |policy| policy.clauses[0].trigger.as_mut().unwrap().for_ms.clear(),
         |policy| policy.never_block.push(Subject { kind: Text::new("ip").unwrap(), ..subject("eve") }),
     ];
     let mut site = Site::new();
@@ -131,8 +134,8 @@ fn policies_of_a_tenant_share_each_bound_even_when_disabled() {
     }
     fn rules(fields: &str, count: usize) -> Policy {
         let mut policy = policy("acme/a", &on_failure(fields));
-        policy.rules = vec![policy.rules[0].clone(); count];
-        for (number, rule) in policy.rules.iter_mut().enumerate() {
+        policy.clauses = vec![policy.clauses[0].clone(); count];
+        for (number, rule) in policy.clauses.iter_mut().enumerate() {
             rule.name = Text::new(&number.to_string()).unwrap();
         }
         policy
@@ -160,11 +163,28 @@ fn policies_of_a_tenant_share_each_bound_even_when_disabled() {
 }
 
 #[test]
-fn only_one_enabled_policy_of_a_tenant_sets_the_score_or_the_weight() {
-    for field in ["score: off", "weight: 2"] {
-        let mut site = Site::with(field);
-        assert_eq!(site.try_policy(&policy("acme/second", field), Mode::Enabled), Code::GovernancePolicy);
-        site.put("acme/second", field, Mode::Shadow);
+fn only_one_enabled_policy_of_a_tenant_sets_the_weight() {
+    let mut site = Site::with("weight: 2");
+    assert_eq!(site.try_policy(&policy("acme/second", "weight: 2"), Mode::Enabled), Code::GovernancePolicy);
+    site.put("acme/second", "weight: 2", Mode::Shadow);
+}
+
+#[test]
+fn executor_refuses_a_deny_an_ignore_or_a_quota_that_reads_the_score_or_the_conduct() {
+    let mut site = Site::new();
+    for field in [NumberField::Score, NumberField::Producers, NumberField::Conduct] {
+        let condition = Condition(vec![Node::Number((field, Order::AtLeast, 1))]);
+        let mut deny = policy("acme/ssh", &on_failure("action: deny"));
+        deny.clauses[0].condition = condition.clone();
+        let mut ignore = policy("acme/ssh", &on_failure("action: ignore"));
+        ignore.clauses[0].require = Some(condition.clone());
+        let mut quota = policy("acme/ssh", "quotas: [{per: tenant, events: 1/s}]");
+        quota.quotas[0].condition = condition.clone();
+
+        for policy in [deny, ignore, quota] {
+            assert_eq!(site.try_policy(&policy, Mode::Enabled), Code::GovernancePolicy, "{policy:?}");
+        }
+        assert_eq!(site.try_policy(&with_nodes("ssh", condition.0), Mode::Enabled), Code::GovernanceApplied);
     }
 }
 
@@ -180,7 +200,7 @@ fn expect_provable(site: &Site, key: &[u8]) {
 }
 
 /// Adds entries to `never_block` of the first policy until the policies have exactly the greatest size.
-fn filled(mut policies: Vec<Policy>) -> Vec<Policy> {
+pub fn filled(mut policies: Vec<Policy>) -> Vec<Policy> {
     let room = |policies: &[Policy]| {
         POLICY_BYTES_MAX - policies.iter().map(|policy| encode_canonical(policy).len()).sum::<usize>()
     };
@@ -226,9 +246,9 @@ fn largest_row_of_policies_fits_its_limit_and_a_proof() {
 }
 
 #[test]
-fn tenant_has_at_most_sixteen_policies() {
+fn tenant_has_at_most_twenty_policies() {
     let mut site = Site::new();
-    (0..16).for_each(|number| site.put(&format!("acme/p{number}"), "", Mode::Disabled));
+    (0..20).for_each(|number| site.put(&format!("acme/p{number}"), "", Mode::Disabled));
     assert_eq!(site.try_policy(&policy("acme/more", ""), Mode::Enabled), Code::GovernancePolicy);
     site.put("acme/p0", "", Mode::Removed);
     site.enable("acme/more", "");
@@ -238,6 +258,7 @@ fn tenant_has_at_most_sixteen_policies() {
 fn row_with_all_counters_of_the_largest_policies_fits_a_proof() {
     let mut site = Site::new();
     assert_eq!(site.try_policy(&Policy::defaults(), Mode::Removed), Code::GovernanceApplied);
+    site.put("*/protected", "", Mode::Removed);
     for policy in [worst("*", 1), worst("acme", 1)].concat() {
         assert_eq!(site.try_policy(&policy, Mode::Enabled), Code::GovernanceApplied);
     }
@@ -245,24 +266,24 @@ fn row_with_all_counters_of_the_largest_policies_fits_a_proof() {
     let events = Vec::from_iter((0..70).map(|number| for_worst(site.event("det", EVE), number, first_ms)));
     site.apply(&events);
     let counters = site.row(EVE).counters;
-    assert_eq!((counters.len(), counters.iter().map(|counter| counter.events.len()).sum()), (128, 1600));
+    assert_eq!((counters.len(), counters.iter().map(|counter| counter.counts.len()).sum()), (128, 1600));
     expect_provable(&site, &keys::score("acme", &subject(EVE)));
 }
 
 #[test]
-fn new_never_block_ends_automatic_rules_and_proposals_but_no_requested_rule() {
+fn new_never_block_ends_automatic_rules_and_pending_rules_but_no_requested_rule() {
     let mut site = Site::with(&at_once("block"));
     site.enable("acme/propose", &at_once("propose"));
     site.fail(EVE, 1);
-    site.report(&["sole"], EVE, 6);
+
     site.make("cy", "Deny", "acme", EVE);
-    assert_eq!((site.rules().len(), site.proposals().len()), (3, 1));
+    assert_eq!((site.rules().len(), site.pending_rules().len()), (2, 1));
     site.enable("*/friends", "never_block: [203.0.113.0/24]");
-    assert_eq!((site.rule().origin, site.proposals(), site.row(EVE).rule), (Origin::Requested, vec![], None));
+    assert_eq!((site.rule().origin, site.pending_rules()), (Origin::Requested, vec![]));
 }
 
 #[test]
-fn rule_ends_with_its_policy_rule_and_outlasts_any_other_change() {
+fn rule_ends_with_its_clause_and_outlasts_any_other_change() {
     let changes = [
         (ssh(50), Mode::Enabled, 1),
         (ssh(2).replace("guessing", "renamed"), Mode::Enabled, 0),
@@ -280,17 +301,17 @@ fn rule_ends_with_its_policy_rule_and_outlasts_any_other_change() {
 }
 
 #[test]
-fn proposals_of_a_shadow_end_when_it_is_enabled() {
+fn pending_rules_of_a_shadow_end_when_it_is_enabled() {
     let mut site = Site::new();
     site.put("acme/ssh", &ssh(2), Mode::Shadow);
     site.fail(EVE, 2);
     site.enable("acme/another", "");
     assert_eq!(site.held(), [Held::Shadow]);
     site.enable("acme/ssh", &ssh(2));
-    assert_eq!((site.proposals(), site.rules()), (vec![], vec![]));
+    assert_eq!((site.pending_rules(), site.rules()), (vec![], vec![]));
 }
 
-/// Returns a chain whose review has ended 1,024 of 2,000 rules and none of 400 proposals, in two tenants.
+/// Returns a chain whose review has ended 1,024 of 2,000 rules and none of 400 pending rules, in two tenants.
 fn in_review() -> Site {
     let mut site = Site::new();
     site.enable("*/ssh", &at_once("block"));
@@ -300,7 +321,7 @@ fn in_review() -> Site {
     }
     site.apply(&events);
     site.put("*/ssh", "", Mode::Removed);
-    assert_eq!((site.rules().len(), site.proposals().len()), (976, 400));
+    assert_eq!((site.rules().len(), site.pending_rules().len()), (976, 400));
     site
 }
 
@@ -309,9 +330,10 @@ fn review_takes_1024_rows_in_each_block_and_asks_for_the_next() {
     let mut site = in_review();
     assert_eq!(site.last.due.unwrap().get(), site.now * 1000);
     site.wait(1);
-    assert_eq!((site.rules().len(), site.proposals().len()), (0, 352));
+    assert_eq!((site.rules().len(), site.pending_rules().len()), (0, 352));
     site.wait(1);
-    assert_eq!((site.proposals(), site.all::<Review>(), site.last.due), (vec![], vec![], None));
+    assert_eq!((site.pending_rules(), site.all::<Review>()), (vec![], vec![]));
+    assert!(site.last.due.unwrap().get() > (site.now + 60 * MINUTE) * 1000, "only the budgets are left");
 }
 
 #[test]
@@ -320,18 +342,27 @@ fn continued_chain_finishes_the_review() {
     site.chain = continued(site.chain, site.last.decision.clone());
     site.wait(1);
     site.wait(1);
-    assert_eq!((site.rules(), site.proposals()), (vec![], vec![]));
+    assert_eq!((site.rules(), site.pending_rules()), (vec![], vec![]));
 }
 
 #[test]
-fn continued_chain_keeps_policies_counters_offences_proposals_and_usage() {
+fn continued_chain_keeps_policies_counters_offences_pending_rules_and_usage() {
     let mut site = Site::with(&format!("quotas: [{{per: producer, events: 100/1d}}], {}", ssh(3)));
     assert_eq!(site.try_policy(&Policy::defaults(), Mode::Disabled), Code::GovernanceApplied);
     site.fail(EVE, 3);
     site.fail("198.51.0.0/16", 3);
     site.wait(10 * MINUTE);
     site.fail(EVE, 2);
-    let spaces = [Space::Policies, Space::Revisions, Space::Activity, Space::Usage, Space::Proposals];
+    site.lift("cy", RuleAction::Deny, "acme", "nobody");
+    let spaces = [
+        Space::Policies,
+        Space::Revisions,
+        Space::Activity,
+        Space::Usage,
+        Space::Pending,
+        Space::Budgets,
+        Space::Markers,
+    ];
     let before = spaces.map(|space| site.chain.rows(space));
     site.chain = continued(site.chain, site.last.decision.clone());
     assert_eq!(spaces.map(|space| site.chain.rows(space)), before);
@@ -339,5 +370,5 @@ fn continued_chain_keeps_policies_counters_offences_proposals_and_usage() {
     site.now += 1;
     site.fail(EVE, 1);
     assert_eq!(site.rule().cause.unwrap().offence, 2);
-    assert_eq!(site.approve("cy", &site.proposal()), Code::EventApplied);
+    assert_eq!(site.approve("cy", &site.pending_rule()), Code::EventApplied);
 }

@@ -45,7 +45,7 @@ fn whole_amount_fits_at_once_and_returns_evenly() {
 fn executor_applies_events_beyond_the_quota_and_the_producer_repays_the_debt() {
     let mut site = Site::with("quotas: [{per: producer, events: 10/min}]");
     site.fail(EVE, 40);
-    assert_eq!((meter(&site).used(site.now), site.row(EVE).contributions.len()), (40, 40));
+    assert_eq!((meter(&site).used(site.now), site.last.items.len()), (40, 40));
     assert_eq!(meter(&site).wait_ms(1, site.now), 3 * MINUTE + 6 * SECOND);
 }
 

@@ -6,7 +6,7 @@ use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{amend, chain_of, parameters, revoke};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_model::rows::{Redriven, RuleRow, Space, Stream, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::{Decision, Item};
@@ -34,12 +34,9 @@ fn ahead(account: &Account, seq: u64) -> Event {
     event(account, 0, seq, NOW + 3_600_000, "user", "mallory")
 }
 
-fn contribution_count(history: &History) -> usize {
+fn entry_count(history: &History) -> usize {
     let subject = Subject::parse("user", "mallory").unwrap();
-    history
-        .fixture
-        .row::<ScoreRow>(&keys::score("acme", &subject))
-        .map_or(0, |record| record.contributions.len())
+    history.fixture.row::<SubjectRow>(&keys::score("acme", &subject)).map_or(0, |record| record.entries.len())
 }
 
 fn code(history: &mut History, now: u64, item: Item) -> Code {
@@ -67,7 +64,7 @@ fn a_rejected_event_is_redriven_with_effect_once() {
     let (mut history, origin) = rejected();
     let proof = rejection(&history);
     let redrive = history.redrive(&operator(), &origin, 0, proof.clone());
-    assert_eq!(contribution_count(&history), 0);
+    assert_eq!(entry_count(&history), 0);
     let streams = |history: &History| {
         history.fixture.row::<Stream>(&keys::stream(Account::producer("det-1", "acme").id(), 0))
     };
@@ -75,14 +72,14 @@ fn a_rejected_event_is_redriven_with_effect_once() {
     let applied = history.block(LATER, vec![redrive.clone(), redrive.clone()]);
     assert_eq!(codes(&applied), [Code::RedriveApplied, Code::RedriveRepeated]);
     assert_eq!(
-        (contribution_count(&history), streams(&history)),
+        (entry_count(&history), streams(&history)),
         (1, before),
         "a redrive consumes no sequence number"
     );
     let second = history.redrive(&operator(), &origin, 1, proof);
     assert_eq!(codes(&history.block(LATER + 1, vec![redrive, second])), [Code::RedriveRepeated; 2]);
     assert_eq!(code(&mut history, LATER + 2, origin), Code::EventSeqUsed);
-    assert_eq!(contribution_count(&history), 1);
+    assert_eq!(entry_count(&history), 1);
 }
 
 #[test]
@@ -127,7 +124,7 @@ fn attempts_are_consecutive_and_limited_to_five() {
     }
     let det = Account::producer("det-1", "acme");
     let row: Redriven = history.fixture.row(&keys::redriven(det.id(), 0, 1)).unwrap();
-    assert_eq!((row.attempts, row.applied, contribution_count(&history)), (5, 0, 0));
+    assert_eq!((row.attempts, row.applied, entry_count(&history)), (5, 0, 0));
 }
 
 #[test]
@@ -147,23 +144,20 @@ fn applied_or_duplicate_event_cannot_be_redriven() {
         let redrive = history.redrive(&operator(), origin, 0, proof);
         assert_eq!(code(&mut history, NOW + 9, redrive), Code::RedriveProof, "{index}");
     }
-    assert_eq!(contribution_count(&history), 2);
+    assert_eq!(entry_count(&history), 1);
 }
 
 #[test]
 fn an_event_whose_number_another_one_took_is_redriven_like_a_rejected_one() {
     let det = Account::producer("det-1", "acme");
     let mut history = history(&[&det, &operator()]);
-    let [first, second] = [NOW, NOW + 1].map(|at| signed(&det, &event(&det, 0, 1, at, "user", "mallory")));
+    let [first, second] = ["eve", "mallory"].map(|user| signed(&det, &event(&det, 0, 1, NOW, "user", user)));
     let applied = history.block(NOW + 1, vec![first, second.clone()]);
     assert_eq!(codes(&applied), [Code::EventApplied, Code::EventSeqTaken]);
     history.block(NOW + 2, vec![]);
     let proof = Proof::Rejection(history.rejection(1, 1));
     let redrive = history.redrive(&operator(), &second, 0, proof);
-    assert_eq!(
-        (code(&mut history, NOW + 3, redrive), contribution_count(&history)),
-        (Code::RedriveApplied, 2)
-    );
+    assert_eq!((code(&mut history, NOW + 3, redrive), entry_count(&history)), (Code::RedriveApplied, 1));
 }
 
 #[test]
@@ -248,7 +242,7 @@ fn proof_from_another_chain_is_refused() {
     there.block(NOW + 1, vec![]);
     let redrive = here.redrive(&operator(), &rejected, 0, rejection(&there));
     assert_eq!(code(&mut here, LATER, redrive), Code::RedriveProof);
-    assert_eq!(contribution_count(&here), 1);
+    assert_eq!(entry_count(&here), 1);
 }
 
 #[test]
@@ -315,7 +309,7 @@ fn redriven_event_is_checked_against_the_current_registry() {
         let redrive = history.redrive(&operator(), &origin, 0, rejection(&history));
         let applied = history.block(LATER, vec![change, redrive]);
         assert_eq!(codes(&applied), [Code::GovernanceApplied, Code::RedriveRejected]);
-        assert_eq!(contribution_count(&history), 0);
+        assert_eq!(entry_count(&history), 0);
     }
 }
 
@@ -325,13 +319,21 @@ fn redriven_verdict_takes_effect_but_a_rule_request_never_does() {
     let analyst = Account::analyst("ana", "acme");
     let mut history = history(&[&det, &requester, &analyst, &operator()]);
     let found = event(&det, 0, 1, NOW, "user", "mallory");
-    let early = with_verdict(event(&analyst, 0, 1, NOW, "user", "mallory"), "Verdict.Refute.v1", id(&found));
+    let early = with_verdict(
+        event(&analyst, 0, 1, NOW + 400_000, "user", "mallory"),
+        "Verdict.Refute.v1",
+        id(&found),
+    );
     let request =
         RuleRequest { scope: "*".into(), ttl_ms: 9000, reason: "because".into(), ..Default::default() };
-    let wide = with_rule_request(event(&requester, 0, 1, NOW, "user", "mallory"), "Rule.Deny.v1", &request);
+    let wide = with_rule_request(
+        event(&requester, 0, 1, NOW + 300_000, "user", "mallory"),
+        "Rule.Deny.v1",
+        &request,
+    );
     let items = vec![signed(&analyst, &early), signed(&requester, &wide), signed(&det, &found)];
     let applied = history.block(NOW, items.clone());
-    assert_eq!(codes(&applied), [Code::VerdictUnknown, Code::RuleScope, Code::EventApplied]);
+    assert_eq!(codes(&applied), [Code::EventDatedAhead, Code::RuleScope, Code::EventApplied]);
     history.block(NOW + 1, vec![]);
     let ask = |attempt, index: usize| {
         history.redrive(&operator(), &items[index], attempt, Proof::Rejection(history.rejection(1, index)))
@@ -340,15 +342,12 @@ fn redriven_verdict_takes_effect_but_a_rule_request_never_does() {
     reach.all_tenants = true;
     let reach = governance(history.fixture.chain.id, 50, 1, Action::AmendKey(reach), &["admin-1", "admin-2"]);
     let items = vec![ask(0, 0), ask(0, 1), reach, ask(1, 1), ask(1, 0)];
-    let applied = history.block(NOW + 2, items);
+    let applied = history.block(NOW + 400_000, items);
     let (done, rejected) = (Code::RedriveApplied, Code::RedriveRejected);
     assert_eq!(codes(&applied), [done, rejected, Code::GovernanceApplied, rejected, Code::RedriveRepeated]);
     let subject = Subject::parse("user", "mallory").unwrap();
     assert_eq!(history.fixture.row::<RuleRow>(&keys::requested_rule(&subject, "*", 1)), None);
-    assert_eq!(
-        history.fixture.row::<ScoreRow>(&keys::score("acme", &subject)).unwrap().score(NOW + 2, 86_400_000),
-        0
-    );
+    assert_eq!(entry_count(&history), 0);
 }
 
 #[test]

@@ -104,7 +104,7 @@ fn the_registry_at_a_height_reads_the_same_from_every_later_state() {
                     renew(kid, &new, rng.below(80))
                 }
                 3..16 => Action::AmendKey(key),
-                _ => parameters(&[("deny_score", 9000)]),
+                _ => parameters(&[("weight_floor", 9000)]),
             };
             // One key and the administrators change as often as allowed, which exercises the edge of the
             // lookback.

@@ -14,6 +14,8 @@ use cybermesh_proto::state_proof::{key_hash, scope_of};
 use cybermesh_proto::wire::encode_canonical;
 
 use crate::fleet::{EDGE, FRA};
+use crate::policies::at_once;
+use crate::site::{EVE, Site, on_failure};
 use crate::tenants::{HOUR, Tenants, account, producer, user};
 
 /// Returns the scope of the rule that wins for an agent, from the subtrees that the agent reads.
@@ -102,7 +104,7 @@ fn list_of_paths_follows_the_rules_and_the_limit_of_rules_covers_the_whole_tenan
     }
     assert_eq!(tenants.request("a-operator", "Deny", "a/core", &user("ann")), Code::RuleFull);
     assert_eq!(listed(&tenants), ["a/edge 1", "a/edge/fra 2"]);
-    assert_eq!(counts(&tenants), RuleCounts { automatic: 0, requested: 4, scopes: 2 });
+    assert_eq!(counts(&tenants), RuleCounts { requested: 4, scopes: 2, ..RuleCounts::default() });
     assert_eq!(tenants.request("a-operator", "Lift", "a/edge", &user("bob")), Code::RuleUnknown);
     assert_eq!(tenants.request("a-operator", "Lift", "a/edge", &user("ann")), Code::EventApplied);
     assert_eq!(listed(&tenants), ["a/edge/fra 2"]);
@@ -112,8 +114,10 @@ fn list_of_paths_follows_the_rules_and_the_limit_of_rules_covers_the_whole_tenan
 
 #[test]
 fn switch_suspends_only_the_automatic_rules_of_its_scope_until_it_is_lifted_or_expires() {
-    let mut tenants = Tenants::new();
-    tenants.set("rule_ttl_ms", 9 * HOUR);
+    let mut tenants = Tenants::scoring();
+    // The rule for the second offence lasts four hours.
+    tenants.report(&["a-1", "a-2"], &user("eve"));
+    tenants.wait(HOUR);
     tenants.report(&["a-1", "a-2"], &user("eve"));
     assert_eq!(tenants.request("a-operator", "Deny", "a", &user("bob")), Code::EventApplied);
     assert_eq!(suspend(&mut tenants, "a/edge"), Code::EventApplied);
@@ -182,7 +186,7 @@ fn tenant_at_the_limit_of_paths_gets_no_new_path_except_a_switch_that_binds_an_a
 
 #[test]
 fn quarantined_operator_can_only_suspend() {
-    let mut tenants = Tenants::new();
+    let mut tenants = Tenants::scoring();
     tenants.report(&["a-1", "a-2"], &producer("a-operator"));
     assert_eq!(tenants.request("a-operator", "Allow", "a", &user("eve")), Code::ProducerQuarantined);
     assert_eq!(suspend(&mut tenants, "b"), Code::RuleScope);
@@ -190,12 +194,13 @@ fn quarantined_operator_can_only_suspend() {
 }
 
 #[test]
-fn renewal_keeps_the_height_of_an_automatic_rule() {
-    let mut tenants = Tenants::new();
-    tenants.report(&["a-1", "a-2"], &user("eve"));
-    tenants.wait(HOUR / 2);
-    let [rule] = tenants.rule_rows().try_into().unwrap();
-    assert_eq!((rule.height.get(), rule.made_ms), (1, tenants.now));
+fn longer_automatic_rule_keeps_the_height_of_the_rule_that_it_replaces() {
+    let mut site = Site::with(&at_once("block"));
+    site.fail(EVE, 1);
+    let first = site.rule();
+    site.enable("acme/long", &on_failure("action: block, for: 1h"));
+    site.fail(EVE, 1);
+    assert_eq!((site.rule().height, site.rule().expires_ms), (first.height, site.now + HOUR));
 }
 
 #[test]

@@ -1,26 +1,32 @@
-//! A chain for the tests of policies, proposals and quotas, which checks its counts of rules after every block.
+//! A chain for the tests of policies, pending rules and quotas, which checks its counts of rules after every block.
 
 use std::collections::BTreeMap;
 
-use cybermesh_effects::items::{event, governance, signed, with_rule_request};
+use cybermesh_effects::items::{
+    bundle_with, event, governance, id, with_labels, with_rule_request, with_verdict,
+};
+use cybermesh_effects::policies::compiled;
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::parameters;
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain, codes};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_model::chain::Topic;
+use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Policy, PolicyId};
 use cybermesh_model::rows::{
-    Activity, Held, Mode, Policies, Proposal, Row, RuleAction, RuleCounts, RuleRow, Space, decode, keys,
+    Activity, Conduct, Held, Mode, PendingRule, Policies, Row, RuleAction, RuleCounts, RuleRow, Space,
+    decode, keys,
 };
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
-use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
+use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{Leaf, SetPolicy};
 use cybermesh_proto::message::pb::event::v1::{Event, Label, RuleRequest};
 use cybermesh_proto::wire::{Text, encode_canonical};
+use cybermesh_proto::{Code, Digest, Kid};
 use prost::Message;
 
 pub const SECOND: u64 = 1000;
@@ -33,13 +39,19 @@ pub const EVE: &str = "203.0.113.7";
 /// The only subject that the genesis protects.
 pub const VAULT: &str = "192.0.2.7";
 
-const NAMES: [&str; 12] =
-    ["det", "det-2", "sole", "mute", "globex", "globex-2", "ann", "ann-2", "bob", "cy", "analyst", "service"];
+/// The ready policy `score`.
+pub const SCORE: &str = include_str!("../../../../deploy/policies/score.yaml");
+
+const NAMES: [&str; 14] = [
+    "det", "det-2", "edge", "edge-2", "sole", "mute", "globex", "globex-2", "ann", "ann-2", "bob", "cy",
+    "analyst", "service",
+];
 
 /// Returns an account. All belong to `acme`, except the detectors of `globex`.
 pub fn account(name: &str) -> Account {
     match name {
-        "sole" => Account::producer(name, "acme").denies_alone(),
+        "sole" => Account::producer(name, "acme").in_group("trusted"),
+        "edge" | "edge-2" => Account::producer(name, "acme").in_group("sshd").in_group("suricata"),
         "mute" => Account::producer(name, "acme").standing(0),
         "globex" | "globex-2" => Account::producer(name, "globex"),
         "ann" | "bob" => Account::operator(name, "acme").all_tenants(),
@@ -74,7 +86,7 @@ pub fn policy(id: &str, fields: &str) -> Policy {
     cybermesh_policy::parse(&text).unwrap_or_else(|error| panic!("{error:?} in {text}")).policy
 }
 
-/// Returns the field `rules` with one policy rule about failed logins.
+/// Returns the field `rules` with one clause about failed logins.
 pub fn on_failure(fields: &str) -> String {
     format!(r#"rules: [{{name: guessing, condition: 'event.type == "Login.Fail.v1"', {fields}}}]"#)
 }
@@ -84,8 +96,8 @@ pub fn labelled(event: Event, name: &str, value: &str) -> Event {
 }
 
 pub fn sign(event: &Event) -> Item {
-    let is_producer = |account: &Account| account.kid().0.as_bytes()[..] == event.producer[..];
-    signed(&NAMES.into_iter().map(account).find(is_producer).unwrap(), event)
+    let kid = Kid(Digest::from_slice(&event.producer).unwrap());
+    bundle_with(kid, std::slice::from_ref(event), &[Algorithm::Ed25519, Algorithm::MlDsa44], 0)
 }
 
 pub struct Site {
@@ -118,15 +130,34 @@ impl Site {
         site
     }
 
+    /// Starts with the ready policies for the score, `sshd` and Suricata. `edge` and `edge-2` are their sensors.
+    pub fn ready() -> Self {
+        Self::new()
+            .and(SCORE)
+            .and(include_str!("../../../../deploy/policies/ssh.yaml"))
+            .and(include_str!("../../../../deploy/policies/suricata.yaml"))
+    }
+
+    /// Enables the policy of a file.
+    pub fn and(mut self, yaml: &str) -> Self {
+        assert_eq!(self.try_policy(&compiled(yaml), Mode::Enabled), Code::GovernanceApplied);
+        self
+    }
+
     pub fn block(&mut self, items: Vec<Item>) -> Vec<Code> {
         self.last = self.chain.batches(self.now, vec![items.clone()]);
         self.history.record(items, &self.last);
-        let entries = self.rules().len() + self.proposals().len();
-        assert_eq!(self.chain.rows(Space::Due).len(), entries, "each rule and proposal has one expiry");
+        let entries = self.rules().len() + self.pending_rules().len();
+        let [due, markers, budgets] =
+            [Space::Due, Space::Markers, Space::Budgets].map(|space| self.chain.rows(space).len());
+        assert_eq!(due, entries + markers + budgets, "each of these rows has one expiry");
         let switches = self.rules().iter().filter(|rule| rule.action == RuleAction::Suspend).count();
         let counts = self.all::<RuleCounts>();
-        let counted: u64 = counts.iter().map(|counts| counts.automatic + counts.requested).sum();
-        assert_eq!(counted, (entries - switches) as u64, "the tenants count each rule and proposal");
+        let counted: u64 = counts
+            .iter()
+            .map(|counts| counts.automatic.rules.all + counts.automatic.pending.all + counts.requested)
+            .sum();
+        assert_eq!(counted, (entries - switches) as u64, "the tenants count each rule and pending rule");
         codes(&self.last)
     }
 
@@ -174,11 +205,51 @@ impl Site {
         self.put(id, fields, Mode::Enabled);
     }
 
-    /// Returns a failed login, which is too light for a rule of the score.
+    /// Returns a failed login, which is too light for its producer to count in the score.
     pub fn event(&mut self, name: &str, about: &str) -> Event {
         let Subject { kind, value } = subject(about);
         let event = event(&account(name), 0, self.next(name), self.now, kind.as_str(), value.as_str());
         Event { r#type: "Login.Fail.v1".into(), severity_id: 1, ..event }
+    }
+
+    /// Returns an alert for which the ready policy `suricata` blocks.
+    pub fn alert(&mut self, name: &str, about: &str) -> Event {
+        let event = Event { r#type: "Ids.Alert.v1".into(), severity_id: 4, ..self.event(name, about) };
+        with_labels(event, &[("detector", "suricata"), ("handshake", "true"), ("role", "attacker")])
+    }
+
+    /// Decides a block with one alert about each subject, and returns the alerts.
+    pub fn alerts(&mut self, name: &str, subjects: impl IntoIterator<Item: AsRef<str>>) -> Vec<Event> {
+        let alerts = Vec::from_iter(subjects.into_iter().map(|about| self.alert(name, about.as_ref())));
+        self.apply(&alerts);
+        alerts
+    }
+
+    /// Decides a block of failed logins as the preset `sshd` reports them, and returns them.
+    pub fn logins(&mut self, name: &str, about: &str, count: usize) -> Vec<Event> {
+        let labels = [("detector", "sshd"), ("service", "ssh"), ("user", "root")];
+        let logins = Vec::from_iter((0..count).map(|_| with_labels(self.event(name, about), &labels)));
+        self.apply(&logins);
+        logins
+    }
+
+    pub fn verdict(&mut self, word: &str, finding: &Event) -> Event {
+        let about = format!("{} {}", finding.entity_kind, finding.entity_value);
+        with_verdict(self.event("analyst", &about), &format!("Verdict.{word}.v1"), id(finding))
+    }
+
+    pub fn judge(&mut self, word: &str, finding: &Event) -> Code {
+        let verdict = self.verdict(word, finding);
+        self.send(&[verdict])[0]
+    }
+
+    pub fn conduct(&self, name: &str) -> Conduct {
+        self.chain.row(&keys::conduct(account(name).id())).unwrap_or_default()
+    }
+
+    /// Returns whether the newest block has written a row of this space.
+    pub fn wrote(&self, space: Space) -> bool {
+        self.last.writes.iter().any(|(key, _)| Space::of(key) == Some(space))
     }
 
     pub fn send(&mut self, events: &[Event]) -> Vec<Code> {
@@ -234,12 +305,12 @@ impl Site {
         self.request(operator, "Lift", about, request)
     }
 
-    pub fn approve(&mut self, operator: &str, proposal: &Proposal) -> Code {
-        let RuleRow { subject, scope, action, .. } = &proposal.rule;
+    pub fn approve(&mut self, operator: &str, pending: &PendingRule) -> Code {
+        let RuleRow { subject, scope, action, .. } = &pending.rule;
         let request = RuleRequest {
             scope: scope.to_string(),
             action: u8::from(*action).into(),
-            proposal: proposal.id().as_bytes().to_vec(),
+            pending: pending.id().as_bytes().to_vec(),
             ..Default::default()
         };
         self.request(operator, "Approve", &format!("{} {}", subject.kind, subject.value), request)
@@ -253,7 +324,7 @@ impl Site {
         self.all()
     }
 
-    pub fn proposals(&self) -> Vec<Proposal> {
+    pub fn pending_rules(&self) -> Vec<PendingRule> {
         self.all()
     }
 
@@ -264,11 +335,11 @@ impl Site {
         rule
     }
 
-    /// Returns the only proposal.
+    /// Returns the only pending rule.
     #[track_caller]
-    pub fn proposal(&self) -> Proposal {
-        let [proposal] = self.proposals().try_into().unwrap();
-        proposal
+    pub fn pending_rule(&self) -> PendingRule {
+        let [pending] = self.pending_rules().try_into().unwrap();
+        pending
     }
 
     /// Lists the subjects of all rules.
@@ -276,23 +347,23 @@ impl Site {
         self.rules().iter().map(|rule| rule.subject.value.to_string()).collect()
     }
 
-    /// Lists the reasons of all proposals, ascending.
+    /// Lists the reasons of all pending rules, ascending.
     pub fn held(&self) -> Vec<Held> {
-        let mut reasons: Vec<_> = self.proposals().iter().map(|proposal| proposal.held).collect();
+        let mut reasons: Vec<_> = self.pending_rules().iter().map(|pending| pending.held).collect();
         reasons.sort();
         reasons
     }
 
     /// Returns a subject's row in `acme`.
-    pub fn row(&self, about: &str) -> ScoreRow {
+    pub fn row(&self, about: &str) -> SubjectRow {
         self.chain.row(&keys::score("acme", &subject(about))).unwrap_or_default()
     }
 
     pub fn score(&self, about: &str) -> u16 {
-        self.row(about).score(self.now, DAY)
+        self.row(about).score(self.now, &Parameters::default()).bp
     }
 
-    /// Returns what the policy `TENANT/NAME` has done for `acme`. The id `/` stands for the score.
+    /// Returns what the policy `TENANT/NAME` has done for `acme`.
     pub fn activity(&self, id: &str) -> Activity {
         let (tenant, name) = id.split_once('/').unwrap();
         let id = PolicyId { tenant: Text::new(tenant).unwrap(), name: Text::new(name).unwrap() };

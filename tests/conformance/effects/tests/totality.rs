@@ -4,11 +4,15 @@ use std::collections::BTreeSet;
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed};
+use cybermesh_effects::policies::TRUSTED;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::log_report;
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_model::rows::{Activity, Mode, Origin, Proposal, Revision, Row, RuleRow, Space, Usage, decode};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_executor::applied::Applied;
+use cybermesh_model::rows::{
+    Activity, Conduct, KeyRow, Mode, Origin, PendingRule, Revision, Row, RuleRow, Space, Usage, decode, keys,
+};
+use cybermesh_model::score::{ENTRIES_MAX, SubjectRow};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
@@ -20,7 +24,11 @@ use cybermesh_proto::{BlockId, Code, Digest, Epoch, Height, ValidatorIndex, View
 const NOW: u64 = BEGIN_MS + 1000;
 
 fn panicking(account: &Account, seq: u64) -> Event {
-    Event { r#type: "Planted.Panic.v1".into(), ..event(account, 0, seq, NOW, "user", "mallory") }
+    Event {
+        r#type: "Planted.Panic.v1".into(),
+        severity_id: 6,
+        ..event(account, 0, seq, NOW, "user", "mallory")
+    }
 }
 
 /// Runs `work` with the panic fault planted. The panic hook tolerates only panics inside items.
@@ -54,7 +62,7 @@ fn panicking_event_is_rolled_back_and_consumes_its_seq() {
     healthy.batches(NOW, vec![vec![normal(1), signed(&det, &without), normal(3)]]);
     let subject = |fixture: &TestChain| {
         let name = cybermesh_model::subject::Subject::parse("user", "mallory").unwrap();
-        fixture.row::<cybermesh_model::score::ScoreRow>(&cybermesh_model::rows::keys::score("acme", &name))
+        fixture.row::<cybermesh_model::score::SubjectRow>(&cybermesh_model::rows::keys::score("acme", &name))
     };
     assert_eq!(subject(&faulty), subject(&healthy));
     let again =
@@ -64,8 +72,9 @@ fn panicking_event_is_rolled_back_and_consumes_its_seq() {
 
 #[test]
 fn panic_in_a_bundle_spares_its_neighbours() {
-    let det = Account::producer("det-1", "acme").denies_alone();
+    let det = Account::producer("det-1", "acme").in_group("trusted");
     let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    assert_eq!(fixture.set_policy(NOW, TRUSTED, Mode::Enabled), Code::GovernanceApplied);
     let mut events =
         [1, 2, 3].map(|seq| Event { severity_id: 6, ..event(&det, 0, seq, NOW, "user", "mallory") });
     events[1] = panicking(&det, 2);
@@ -87,7 +96,7 @@ fn run_with_savepoints_has_the_effects_of_the_run_without() {
         let last = Event { entity_kind: "mailbox".into(), ..panicking(&det, 500_000 + number) };
         items.push(signed(&det, &last));
         let applied = with_planted_panics(|| fixture.batches(scenario.now_ms, vec![items]));
-        let scores = |applied: &cybermesh_executor::applied::Applied| {
+        let scores = |applied: &Applied| {
             let space = Some(cybermesh_model::rows::Space::Subjects);
             let writes =
                 applied.writes.iter().filter(|(key, _)| cybermesh_model::rows::Space::of(key) == space);
@@ -135,8 +144,9 @@ fn numbers_at_their_limits_have_a_code_and_move_nothing_else() {
 
 #[test]
 fn extreme_block_times_are_accepted() {
-    let det = Account::producer("det-1", "acme").denies_alone();
+    let det = Account::producer("det-1", "acme").in_group("trusted");
     let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
+    assert_eq!(fixture.set_policy(0, TRUSTED, Mode::Enabled), Code::GovernanceApplied);
     let item_for =
         |seq, at| signed(&det, &Event { severity_id: 6, ..event(&det, 0, seq, at, "user", "mallory") });
     let far = ((1_u64 << 63) - 1) / 1000;
@@ -195,7 +205,7 @@ fn every_item_of_a_hostile_scenario_ends_with_a_code() {
 #[test]
 fn hostile_scenarios_reach_the_codes_and_transitions_of_agents() {
     let mut reached = BTreeSet::new();
-    for seed in 1..=4 {
+    for seed in 1..=6 {
         let (mut scenario, mut fixture) = Scenario::new(seed);
         for _ in 0..150 {
             let items = scenario.block(&fixture, 60);
@@ -224,41 +234,78 @@ fn hostile_scenarios_reach_the_codes_and_paths_of_policies() {
         let (mut scenario, mut fixture) = Scenario::new(seed);
         for _ in 0..150 {
             let items = scenario.block(&fixture, 60);
+            let before = fixture.rows(Space::Rules);
             let applied = fixture.batches(scenario.now_ms, vec![items]);
             reached.extend(codes(&applied).iter().map(|code| code.name()));
+
+            let mut paths = vec![("left out", has_left_out(&applied))];
             for (key, value) in &applied.writes {
-                let paths = value.as_ref().map(|value| paths_of(key, value, &fixture)).unwrap_or_default();
-                reached.extend(paths.into_iter().filter(|(_, is_taken)| *is_taken).map(|(name, _)| name));
+                paths.extend(value.iter().flat_map(|value| paths_of(key, value, &fixture, scenario.now_ms)));
             }
+            paths.extend(
+                before.iter().map(|(key, value)| {
+                    ("stolen", rests_on_stolen_key(&decode(key, value).unwrap(), &fixture))
+                }),
+            );
+            reached.extend(paths.into_iter().filter(|(_, is_taken)| *is_taken).map(|(name, _)| name));
         }
     }
-    let wanted = "policy.denied, governance.policy, rule.proposal_unknown, rule.own_proposal, shadow policy, disabled, \
+    let wanted = "policy.denied, governance.policy, rule.pending_unknown, rule.own_request, shadow policy, disabled, \
         removed, proposed by its policy, shadow, too wide, beyond max_blocks, needs a second operator, \
-        lift needs a second operator, renewal, second offence, distinct, approved, late, forgotten, quota";
+        lift needs a second operator, renewal, second offence, distinct, approved, late, forgotten, quota, \
+        verdict.recorded, verdict.own, command.expired, command.overtaken, producer.quarantined, rule.full, \
+        too many in one /48, propose_if holds, protected list, full row, several cited events, refuted, \
+        lowered conduct, key in quarantine, left out, stolen";
     let missing: Vec<_> = wanted.split(", ").filter(|name| !reached.contains(name)).collect();
     assert_eq!(missing, [""; 0]);
 }
 
+fn has_left_out(applied: &Applied) -> bool {
+    let mut leaves = applied.audit_leaves.iter().map(|leaf| decode_canonical::<AuditLeaf>(leaf).unwrap());
+    leaves.any(|leaf| matches!(leaf.entry, AuditEntry::RulesLeftOut(_)))
+}
+
+fn rests_on_stolen_key(rule: &RuleRow, fixture: &TestChain) -> bool {
+    let mut kids = rule.cause.iter().flat_map(|cause| cause.keys.iter());
+    kids.any(|kid| fixture.row::<KeyRow>(&keys::by_kid(Space::Keys, kid)).unwrap().stolen)
+}
+
 /// Returns the paths that can have written a row, each with whether it did.
-fn paths_of(key: &[u8], value: &[u8], fixture: &TestChain) -> Vec<(&'static str, bool)> {
+fn paths_of(key: &[u8], value: &[u8], fixture: &TestChain, now_ms: u64) -> Vec<(&'static str, bool)> {
     fn row<R: Row>(key: &[u8], value: &[u8]) -> R {
         decode(key, value).unwrap()
     }
     match Space::of(key).unwrap() {
-        Space::Revisions => match row::<Revision>(key, value).mode {
-            Mode::Shadow => vec![("shadow policy", true)],
-            mode => vec![(mode.name(), true)],
-        },
-        Space::Proposals => vec![(row::<Proposal>(key, value).held.name(), true)],
+        Space::Revisions => {
+            let Revision { mode, policy, .. } = row(key, value);
+            let name = if mode == Mode::Shadow { "shadow policy" } else { mode.name() };
+            vec![(name, true), ("protected list", !policy.protected.is_empty())]
+        }
+        Space::Pending => vec![(row::<PendingRule>(key, value).held.name(), true)],
         Space::Activity => vec![("late", row::<Activity>(key, value).late > 0)],
         Space::Usage => vec![("quota", row::<Usage>(key, value).bytes.is_some())],
-        Space::Subjects => vec![("forgotten", row::<ScoreRow>(key, value).counts_from_ms > 0)],
+        Space::Subjects => {
+            let subject: SubjectRow = row(key, value);
+            vec![
+                ("forgotten", subject.counts_from_ms > 0),
+                ("full row", subject.entries.len() == ENTRIES_MAX),
+            ]
+        }
+        Space::Conduct => {
+            let conduct: Conduct = row(key, value);
+            vec![
+                ("refuted", conduct.refuted.sum(now_ms) > 0),
+                ("lowered conduct", conduct.bp(now_ms) < 10_000),
+                ("key in quarantine", conduct.quarantined),
+            ]
+        }
         Space::Rules => {
             let rule: RuleRow = row(key, value);
             vec![
-                ("renewal", rule.origin == Origin::Score && rule.height < fixture.parent.height),
+                ("renewal", rule.origin == Origin::Policy && rule.height < fixture.parent.height),
                 ("approved", rule.origin == Origin::Requested && rule.cause.is_some()),
-                ("distinct", String::from_utf8_lossy(rule.reason.as_slice()).contains("distinct values")),
+                ("distinct", rule.cause.as_ref().is_some_and(|cause| cause.is_distinct)),
+                ("several cited events", rule.cause.as_ref().is_some_and(|cause| cause.cited > 1)),
                 ("second offence", rule.cause.is_some_and(|cause| cause.offence > 1)),
             ]
         }

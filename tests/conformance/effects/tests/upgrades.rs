@@ -248,8 +248,8 @@ fn constants_of_the_executor_are_those_of_the_first_release() {
         (1 << 19, 1024, 32, 64)
     );
     assert_eq!((rows::SCOPES_MAX, rows::STEPS_MAX, rows::RecentRoots::KEPT), (10_000, 16, 4096));
-    assert_eq!((policy::RULES_MAX, policy::POLICIES_MAX, policy::COUNT_MAX), (64, 16, 100));
-    assert_eq!((score::CONTRIBUTIONS_MAX, score::REASONS_MAX, redrive::ATTEMPTS_MAX), (64, 16, 5));
+    assert_eq!((policy::CLAUSES_MAX, policy::POLICIES_MAX, policy::COUNT_MAX), (64, 20, 100));
+    assert_eq!((score::ENTRIES_MAX, score::HALVINGS_MAX, redrive::ATTEMPTS_MAX), (8, 14, 5));
     assert_eq!((reachability::STALE_PERIODS, reachability::UNREACHABLE_PERIODS), (2, 6));
     assert_eq!(log_report::LOG_REPORT_INTERVAL_MIN_MS, 30_000);
 }

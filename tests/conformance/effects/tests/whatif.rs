@@ -11,14 +11,14 @@ use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::policy::Policy;
-use cybermesh_model::rows::{Mode, Policies, Proposal, Space, Tenant, decode, keys};
+use cybermesh_model::rows::{Mode, PendingRule, Policies, Space, Tenant, decode, keys};
 use cybermesh_policy::whatif::{Limits, Present, WhatIf, WhatIfError};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
-use cybermesh_proto::message::pb::control::v1::{AmendKey, Migration, PolicyRule, SetPolicy};
+use cybermesh_proto::message::pb::control::v1::{AmendKey, Migration, RuleRecord, SetPolicy};
 use cybermesh_proto::message::pb::event::v1::{Event, Label, RuleAction, RuleOrigin, RuleRequest};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Digest, Kid};
@@ -30,12 +30,13 @@ const UNLIMITED: Limits = Limits { entries: usize::MAX, rules: usize::MAX };
 const ATTACKER: &str = "203.0.113.7";
 
 const LIVE: &str = r#"
-  score: {deny: 7000, lift: 5000, ttl: 2m}
+  weight: 2
   never_block: [203.0.113.3]
-  max_blocks: 12
+  max_blocks: 40
   rules:
     - {name: ssh, condition: 'event.labels.service == "ssh"', count: 3, within: 2m, action: block, for: [1m, 3m, 9m]}
     - {name: smtp, condition: 'event.labels.service == "smtp"', count: 2, within: 5m, action: propose, for: 10m}
+    - {name: score, condition: 'subject.score >= 7000 && subject.producers >= 2', action: quarantine, for: 2m}
     - {name: noise, condition: 'event.labels.service == "noise"', action: ignore}
     - {name: pii, condition: 'event.labels.service == "pii"', require: '"cleared" in producer.groups', action: deny}
 "#;
@@ -46,7 +47,7 @@ fn policy(lines: &str) -> Policy {
     cybermesh_policy::parse(&text).unwrap().policy
 }
 
-/// Returns a policy with one policy rule for all findings.
+/// Returns a policy with one clause for all findings.
 fn with_rule(fields: &str) -> Policy {
     policy(&format!("\n  rules:\n    - {{name: all, condition: 'event.severity_id >= 0', {fields}}}\n"))
 }
@@ -56,7 +57,7 @@ fn account(name: &str) -> Account {
         "operator" => Account::operator(name, "acme"),
         "analyst" => Account::analyst(name, "acme"),
         "service" => Account::new(name, "acme", Role::Service, &[]),
-        "neighbour" => Account::producer(name, "globex").denies_alone(),
+        "neighbour" => Account::producer(name, "globex"),
         _ => Account::producer(name, "acme"),
     }
 }
@@ -64,7 +65,7 @@ fn account(name: &str) -> Account {
 /// A chain with its blocks and its real rules.
 struct Past {
     history: History,
-    rules: Vec<PolicyRule>,
+    rules: Vec<RuleRecord>,
     now_ms: u64,
     seq: u64,
 }
@@ -83,7 +84,7 @@ impl Past {
     fn block(&mut self, after_ms: u64, items: Vec<Item>) -> Vec<Code> {
         self.now_ms += after_ms;
         let applied = self.history.block(self.now_ms, items);
-        self.rules.extend(records::<PolicyRule>(&applied, Topic::Policy));
+        self.rules.extend(records::<RuleRecord>(&applied, Topic::Policy));
         codes(&applied)
     }
 
@@ -118,7 +119,7 @@ impl Past {
 
     fn judge(&mut self, event_type: &str, finding: &Event) {
         let verdict = self.verdict(event_type, finding);
-        assert_eq!(self.send("analyst", &verdict), Code::EventApplied);
+        assert!(self.send("analyst", &verdict).is_applied());
     }
 
     fn request(&mut self, event_type: &str, address: &str, request: RuleRequest) -> Item {
@@ -129,13 +130,13 @@ impl Past {
         )
     }
 
-    /// Returns the approval of some proposal of `acme`.
+    /// Returns the approval of some pending rule of `acme`.
     fn approval(&mut self) -> Option<Item> {
-        let rows = self.history.fixture.rows(Space::Proposals);
-        let mut proposals = rows.iter().map(|(key, value)| decode::<Proposal>(key, value).unwrap());
-        let found = proposals.find(|found| found.rule.scope.as_str() == "acme")?;
-        let (action, proposal) = (u8::from(found.rule.action).into(), found.id().as_bytes().to_vec());
-        let request = RuleRequest { action, proposal, ..RuleRequest::default() };
+        let rows = self.history.fixture.rows(Space::Pending);
+        let mut pending_rules = rows.iter().map(|(key, value)| decode::<PendingRule>(key, value).unwrap());
+        let found = pending_rules.find(|found| found.rule.scope.as_str() == "acme")?;
+        let (action, pending) = (u8::from(found.rule.action).into(), found.id().as_bytes().to_vec());
+        let request = RuleRequest { action, pending, ..RuleRequest::default() };
         Some(self.request("Rule.Approve.v1", found.rule.subject.value.as_str(), request))
     }
 
@@ -183,11 +184,11 @@ impl Past {
     }
 }
 
-/// Returns each differing subject with its blocks, its blocked minutes and its proposals in both runs.
+/// Returns each differing subject with its blocks, its blocked minutes and its pending rules in both runs.
 fn differences(whatif: &WhatIf<'_>) -> Vec<(String, [[u64; 3]; 2])> {
     let mut found = Vec::new();
     for ([_, _, value], history) in whatif.differences() {
-        let runs = history.runs.each_ref().map(|run| [run.blocks, run.blocked_ms / MINUTE_MS, run.proposals]);
+        let runs = history.runs.each_ref().map(|run| [run.blocks, run.blocked_ms / MINUTE_MS, run.pending]);
         found.push((value.clone(), runs));
     }
     found
@@ -237,7 +238,7 @@ fn random_item(past: &mut Past, rng: &mut Rng, findings: &mut Vec<Event>) -> Opt
 
 fn random_past(seed: u64) -> Past {
     let (mut past, mut rng, mut findings) = (Past::new(&policy(LIVE)), Rng::new(seed), Vec::new());
-    past.govern(parameters(&[("half_life_ms", 5 * MINUTE_MS), ("shared_findings", seed % 2)]));
+    past.govern(parameters(&[("half_life_ms", 5 * MINUTE_MS)]));
     for number in 0..250 {
         match number {
             100 => past.clear("det-1"),
@@ -247,7 +248,7 @@ fn random_past(seed: u64) -> Past {
         let items = Vec::from_iter(
             (0..rng.below(12)).filter_map(|_| random_item(&mut past, &mut rng, &mut findings)),
         );
-        // Some gaps span several renewals of a rule.
+        // Some gaps outlast several rules.
         let gap_ms = if rng.once_in(30) { rng.below(6 * MINUTE_MS) } else { rng.below(15_000) };
         past.block(gap_ms, items);
     }
@@ -256,8 +257,8 @@ fn random_past(seed: u64) -> Past {
 
 #[test]
 fn replay_of_a_random_history_with_the_live_policy_gives_exactly_the_real_rules() {
-    let without_nonces = |rules: &[PolicyRule]| {
-        Vec::from_iter(rules.iter().map(|rule| PolicyRule { nonce: Vec::new(), ..rule.clone() }))
+    let without_nonces = |rules: &[RuleRecord]| {
+        Vec::from_iter(rules.iter().map(|rule| RuleRecord { nonce: Vec::new(), ..rule.clone() }))
     };
     let (mut outcomes, mut changes) = (BTreeSet::new(), BTreeSet::new());
     for seed in 0..6 {
@@ -272,7 +273,7 @@ fn replay_of_a_random_history_with_the_live_policy_gives_exactly_the_real_rules(
         }
         assert_eq!(differences(&whatif), [], "seed {seed}");
         outcomes.extend(past.history.blocks.iter().flatten().map(|leaf| leaf.outcome));
-        changes.extend(real.into_iter().map(|rule| (rule.origin(), rule.lifted, rule.reason)));
+        changes.extend(real.into_iter().map(|rule| (rule.origin(), rule.lifted, rule.describe())));
     }
     for code in [
         Code::PolicyDenied,
@@ -286,13 +287,12 @@ fn replay_of_a_random_history_with_the_live_policy_gives_exactly_the_real_rules(
         assert!(outcomes.contains(&code.number()), "no history has {code}");
     }
     for (origin, lifted, reason) in [
-        (RuleOrigin::Score, false, "by 3 producers"),
-        (RuleOrigin::Score, true, "the score fell"),
-        (RuleOrigin::Score, true, "test"),
+        (RuleOrigin::Policy, false, "by 3 producers"),
+        (RuleOrigin::Policy, true, "a verdict has refuted"),
         (RuleOrigin::Policy, false, "offence 3"),
         (RuleOrigin::Policy, true, "its time is over"),
         (RuleOrigin::Policy, true, "test"),
-        (RuleOrigin::Requested, false, "rule smtp"),
+        (RuleOrigin::Requested, false, "clause smtp"),
     ] {
         let occurs = changes.iter().any(|had| (had.0, had.1) == (origin, lifted) && had.2.contains(reason));
         assert!(occurs, "no history has {origin:?}, lifted {lifted}, {reason}");
@@ -396,7 +396,7 @@ fn migrated_event_is_replayed_with_its_new_labels_and_is_counted() {
 }
 
 #[test]
-fn approval_also_holds_for_a_changed_candidate_that_makes_the_same_proposal() {
+fn approval_also_holds_for_a_changed_candidate_that_makes_the_same_pending_rule() {
     let live = with_rule("action: propose, for: 10m");
     let mut past = Past::new(&live);
     past.report(ATTACKER, 1);
@@ -428,7 +428,7 @@ fn memory_is_freed_of_ended_rules_and_too_many_subjects_end_the_replay() {
 #[test]
 fn candidate_that_the_chain_would_refuse_is_refused() {
     let past = Past::new(&policy(LIVE));
-    let mut second_score = policy("\n  score: off");
-    second_score.id.name = cybermesh_proto::wire::Text::new("other").unwrap();
-    assert!(matches!(past.try_whatif(second_score, UNLIMITED), Err(WhatIfError::Candidate(_))));
+    let mut second_weight = policy("\n  weight: 3");
+    second_weight.id.name = cybermesh_proto::wire::Text::new("other").unwrap();
+    assert!(matches!(past.try_whatif(second_weight, UNLIMITED), Err(WhatIfError::Candidate(_))));
 }

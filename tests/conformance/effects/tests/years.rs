@@ -21,7 +21,7 @@ use cybermesh_fixtures::fake::{AcceptAll, key_list};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{KeyRow, PrincipalRow, RightsRevision, RoleRow, Space, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
@@ -53,6 +53,11 @@ fn finding(seq: u64, user: &str) -> Item {
     finding_by("det", seq, user)
 }
 
+/// Returns a finding that has its full weight at [`OLD`].
+fn fresh(name: &str, seq: u64, user: &str) -> Item {
+    signed(&detector(name), &event(&detector(name), 0, seq, OLD, "user", user))
+}
+
 /// Denies a user for 15 days.
 fn deny(user: &str) -> Item {
     let operator = Account::operator("op", "acme");
@@ -65,8 +70,8 @@ fn govern(chain: &TestChain, action: Action) -> Item {
 }
 
 fn findings_about(chain: &TestChain, user: &str) -> Option<usize> {
-    let row = chain.row::<ScoreRow>(&keys::score("acme", &Subject::parse("user", user).unwrap()));
-    row.map(|row| row.contributions.len())
+    let row = chain.row::<SubjectRow>(&keys::score("acme", &Subject::parse("user", user).unwrap()));
+    row.map(|row| row.entries.len())
 }
 
 fn count(chain: &TestChain, space: Space) -> usize {
@@ -77,11 +82,11 @@ fn count(chain: &TestChain, space: Space) -> usize {
 fn subject_leaves_after_exactly_14_half_lives() {
     let mut chain = chain();
     chain.block(NOW, vec![finding(1, "old")]);
-    chain.block(OLD - 1, vec![finding(2, "new")]);
+    chain.block(OLD - 1, vec![fresh("det", 2, "new")]);
     chain.block(OLD, vec![]);
-    let row: ScoreRow = chain.row(&keys::score("acme", &Subject::parse("user", "old").unwrap())).unwrap();
-    assert_eq!(row.score(OLD, DAY), 0);
-    chain.block(OLD, vec![finding(3, "new")]);
+    let row: SubjectRow = chain.row(&keys::score("acme", &Subject::parse("user", "old").unwrap())).unwrap();
+    assert_eq!(row.score(OLD, &Parameters::default()).bp, 0);
+    chain.block(OLD, vec![fresh("renewed", 3, "new")]);
     assert_eq!(["old", "new"].map(|user| findings_about(&chain, user)), [None, Some(2)]);
 }
 
@@ -89,7 +94,7 @@ fn subject_leaves_after_exactly_14_half_lives() {
 fn old_subject_with_a_finding_in_the_same_block_stays() {
     let mut chain = chain();
     chain.block(NOW, vec![finding(1, "back")]);
-    chain.block(OLD, vec![finding(2, "back")]);
+    chain.block(OLD, vec![fresh("renewed", 2, "back")]);
     assert_eq!(findings_about(&chain, "back"), Some(2));
 }
 
@@ -97,7 +102,7 @@ fn old_subject_with_a_finding_in_the_same_block_stays() {
 fn operators_rule_outlives_the_score_of_its_subject() {
     let mut chain = chain();
     chain.block(NOW, vec![finding(1, "ann"), deny("ann")]);
-    chain.block(OLD, vec![finding(2, "new")]);
+    chain.block(OLD, vec![fresh("det", 2, "new")]);
     assert_eq!((findings_about(&chain, "ann"), count(&chain, Space::Rules)), (None, 1));
 }
 
@@ -110,9 +115,9 @@ fn each_changed_score_deletes_the_two_oldest_expired_scores() {
     let left = |chain: &TestChain| {
         Vec::from_iter((1..=7).filter(|user| findings_about(chain, &user.to_string()).is_some()))
     };
-    let applied = chain.batches(OLD + 7, vec![vec![finding(8, "new"), finding(9, "new")]]);
+    let applied = chain.batches(OLD + 7, vec![vec![fresh("det", 8, "new"), fresh("det", 9, "new")]]);
     assert_eq!((left(&chain), applied.evicted), (vec![3, 4, 5, 6, 7], 0));
-    chain.block(OLD + 7, vec![finding(10, "new"), finding(11, "newer")]);
+    chain.block(OLD + 7, vec![fresh("renewed", 10, "new"), fresh("det", 11, "newer")]);
     assert_eq!(left(&chain), [7]);
 }
 
@@ -176,7 +181,7 @@ fn continued_chain_applies_only_the_events_that_the_old_chain_lacked() {
     assert_eq!([(2, "eve"), (3, "bob"), (41, "eve")].map(is_known), [false; 3]);
     let again = chain.block(NOW + 1, [1, 2, 3, 40].map(|seq| finding(seq, "eve")).into());
     assert_eq!(again, [Code::EventSeqUsed, Code::EventApplied, Code::EventSeqUsed, Code::EventSeqUsed]);
-    assert_eq!(findings_about(&chain, "eve"), Some(4));
+    assert_eq!(findings_about(&chain, "eve"), Some(1));
 }
 
 #[test]
@@ -236,10 +241,10 @@ fn continued_chain_keeps_rules_and_parameters_and_numbers_its_records_anew() {
         deny("eve"),
         finding(1, "eve"),
         two_votes(&old, 2, 0, 1),
-        govern(&old, parameters(&[("deny_score", 7000)])),
+        govern(&old, parameters(&[("weight_floor", 7000)])),
     ];
     let mut chain = continued_after(old, items);
-    assert_eq!(chain.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().deny_score, 7000);
+    assert_eq!(chain.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().weight_floor, 7000);
     assert_eq!(
         [Space::Rules, Space::Quarantines, Space::Recent].map(|space| count(&chain, space)),
         [1, 0, 0]

@@ -2,6 +2,6 @@
 
 `State` applies events, and `compare` finds differences from an executor trace. Section numbers refer to that page.
 `rights` implements the roles and principals of `docs/reference/governance.md`, and `tree` and `exact` the root and rows of
-`docs/reference/state.md`. The parts about paths, the kill switch and agents were written with the executor's code in
-view, so they can share its misreadings. `conditions` evaluates the text of policies with Google's CEL runtime.
+`docs/reference/state.md`. The parts about paths, the kill switch, agents, entries and published scores were written with the
+executor's code in view, so they can share its misreadings. `conditions` evaluates the text of policies with Google's CEL runtime.
 """

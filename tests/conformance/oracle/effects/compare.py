@@ -17,14 +17,7 @@ GOVERNED = "governance.applied"
 # These outcomes depend on heights and signatures, which a trace lacks.
 UNCHECKED = ("governance.expired", "governance.repeated", "governance.quorum_lost")
 VALUES = ("rights_revision", "left_out", "evicted", "transitions", "due_ms", "rule_changes", "denials")
-ROWS = {
-    "subjects": rows.subject_row,
-    "rules": lambda state, key, _: rows.rule_row(state, key),
-    "conduct": lambda state, kid, _: rows.conduct_row(state, kid),
-    "streams": lambda state, key, _: rows.stream_row(state, key),
-    "roles": lambda state, name, _: rows.role_row(state, name),
-    "principals": lambda state, name, _: rows.principal_row(state, name),
-}
+ROWS = {"streams": rows.stream_row, "roles": rows.role_row, "principals": rows.principal_row}
 
 
 class Comparison:
@@ -46,7 +39,7 @@ class Comparison:
         for index, item in enumerate(items):
             self.item(f"block {height}, item {index}", item, now)
         self.state.end_block(now)
-        self._after(f"block {height}, after", trace.take(plain, "after", dict), now)
+        self._after(f"block {height}, after", trace.take(plain, "after", dict))
         self.tree.begin_block([trace.take_bytes(item, "signed") for item in items])
         self._tree(f"block {height}", trace.take(plain, "tree", dict))
         self.blocks += 1
@@ -96,7 +89,7 @@ class Comparison:
         elif found == GOVERNED:
             trace.govern(self.state, action)
 
-    def _after(self, where: str, after, now: int) -> None:
+    def _after(self, where: str, after) -> None:
         unknown = sorted(after.keys() - {*trace.TABLES, *VALUES})
         if unknown:
             raise TraceError(f"{where}: no table is called {', '.join(unknown)}")
@@ -105,9 +98,9 @@ class Comparison:
             for row in trace.table(after, name):
                 key = trace.row_key(name, row)
                 listed.add((name, key))
-                _agree_on_row(f"{where}, {name} {shown(key)}", row_of(self.state, key, now), row)
+                _agree_on_row(f"{where}, {name} {shown(key)}", row_of(self.state, key), row)
                 self.rows[name] += 1
-        self._unlisted(where, listed, now)
+        self._unlisted(where, listed)
         _agree(f"{where}, rights revision", self.state.rights.revision, trace.take(after, "rights_revision", int))
         _agree_on_row(where, rows.limits(self.state) | rows.reports(self.state), after)
         self.rows += Counter({"evicted": self.state.evicted, "left-out rules": len(self.state.rules.left_out)})
@@ -117,11 +110,11 @@ class Comparison:
         _agree(f"{where}, audit", expected, sorted(trace.table(after, "audit"), key=_audit_order))
         self.rows.update(leaf["kind"] for leaf in expected)
 
-    def _unlisted(self, where: str, listed: set, now: int) -> None:
+    def _unlisted(self, where: str, listed: set) -> None:
         before, self.snapshot = self.snapshot, rows.snapshot(self.state)
         for name, key in sorted((before.keys() | self.snapshot.keys()) - listed, key=repr):
             if before.get((name, key), rows.fresh(name)) != self.snapshot.get((name, key), rows.fresh(name)):
-                _agree(f"{where}, {name} {shown(key)}", ROWS[name](self.state, key, now), "no row")
+                _agree(f"{where}, {name} {shown(key)}", ROWS[name](self.state, key), "no row")
 
     def summary(self) -> str:
         """Returns the counts of compared events, rows, outcomes and paths."""
@@ -143,14 +136,11 @@ def _audit_order(row):
 
 
 def _agree_on_row(where: str, expected: dict, found: dict) -> None:
-    """Compares the columns that the reference computes, including the columns of a nested rule."""
+    """Compares the columns that the reference computes."""
     for column, value in expected.items():
         if column not in found:
             raise TraceError(f"{where}: missing column {column}")
-        if isinstance(value, dict) and isinstance(found[column], dict):
-            _agree_on_row(where, value, found[column])
-        else:
-            _agree(f"{where}, {column}", value, found[column])
+        _agree(f"{where}, {column}", value, found[column])
 
 
 def _agree(where: str, expected, found) -> None:

@@ -14,6 +14,7 @@ NUMBERS = ("schema_version", "severity_id", "confidence_bp", "layer", "clearance
 LABEL = re.compile(r"""event\.labels(?:\.|\[["'])(\w+)""")
 STRING, INT, BOOL = cel.Type.STRING, cel.Type.INT, cel.Type.BOOL
 MAP, LIST = cel.Type.Map(STRING, STRING), cel.Type.List(STRING)
+SUBJECT = cel.Type.Map(STRING, cel.Type.DYN)
 
 
 def _within(subject: dict, prefixes: list) -> bool:
@@ -25,9 +26,9 @@ def _within(subject: dict, prefixes: list) -> bool:
 ENVIRONMENT = cel.NewEnv(
     variables={f"event.{name}": STRING for name in TEXTS}
     | {f"event.{name}": INT for name in NUMBERS}
-    | {"event.encrypted": BOOL, "event.labels": MAP, "subject": MAP}
-    | {"producer.name": STRING, "producer.groups": LIST, "producer.standing": INT},
-    functions=[cel.FunctionDecl("within", [cel.Overload("subject_within", BOOL, [MAP, LIST], is_member=True)])],
+    | {"event.encrypted": BOOL, "event.labels": MAP, "subject": SUBJECT}
+    | {"producer.name": STRING, "producer.groups": LIST, "producer.standing": INT, "producer.conduct": INT},
+    functions=[cel.FunctionDecl("within", [cel.Overload("subject_within", BOOL, [SUBJECT, LIST], is_member=True)])],
     function_impls={"subject_within": _within},
 )
 
@@ -40,6 +41,11 @@ class Facts:
         self.inputs = {f"event.{field}": getattr(event, field) for field in (*TEXTS, *NUMBERS, "encrypted")}
         self.inputs["subject"] = dict(zip(("kind", "value"), name or ("", "")))
         self.inputs |= {"producer.name": key.owner, "producer.groups": key.groups, "producer.standing": key.standing_bp}
+
+    def set_state(self, score: int, producers: int, conduct: int) -> None:
+        """Adds the inputs that `deny`, `ignore` and quotas cannot read."""
+        self.inputs["subject"] |= {"score": score, "producers": producers}
+        self.inputs["producer.conduct"] = conduct
 
     def value(self, text: str):
         """Returns the value of an expression. A missing label is the empty string."""

@@ -1,54 +1,76 @@
-"""The exact rows about rules, proposals, activity, usage, paths, tickets, agents and reports (`docs/reference/state.md`)."""
+"""The exact rows about subjects, keys, rules, policies, agents and reports (`docs/reference/state.md`)."""
 
+from collections import Counter
 from hashlib import sha256
+from struct import pack
 
-from cybermesh import cbor
 from cybermesh.access import tenant_of
 from cybermesh.keys import ED25519
 
 from .automatic import Activity
-from .rules import REQUESTED, SCORE, row_key
+from .commands import markers_of
+from .encoding import encode, key_of
+from .rules import row_key
 from .silence import REACHABILITY
+from .state import subject_key
 
 RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = 11, 12, 29, 31, 32, 33, 34, 35, 36
-ACTIVITY, USAGE, PROPOSALS, REVIEW, REPORTED = 39, 40, 41, 42, 21
-SPACES = RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK, ACTIVITY, USAGE, PROPOSALS, REVIEW
-SPACES += (REPORTED,)
-# The kit's CBOR has no booleans.
-BOOLEANS = {False: b"\xf4", True: b"\xf5"}
+ACTIVITY, USAGE, PENDING, REVIEW, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS = 39, 40, 41, 42, 21, 7, 10, 44, 45
+SPACES = RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK, ACTIVITY, USAGE, PENDING, REVIEW
+SPACES += REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS
 
 
 def exact_rows(state) -> dict:
     """Returns all rows of `SPACES`."""
-    rows, rules, fleet = _rule_rows(state.rules) | _policy_rows(state), state.rules, state.fleet
+    rules, fleet = state.rules, state.fleet
+    rows = _expiring_rows(state) | _policy_rows(state) | _conduct_rows(state)
+    rows |= {subject_key(key): _subject_row(subject) for key, subject in state.subjects.items()}
     for tenant in state.tenants():
         paths = rules.paths(tenant)
-        counts = rules.count(tenant, SCORE), rules.count(tenant, REQUESTED), len(paths)
-        rows[_key(COUNTS, tenant)] = cbor.encode(counts)
-        rows |= {_key(SCOPES, tenant, path.encode()): cbor.encode([path, count]) for path, count in paths.items()}
+        counts = rules.room(tenant), rules.requested(tenant), len(paths)
+        rows[key_of(COUNTS, tenant)] = encode(counts)
+        rows |= {key_of(SCOPES, tenant, path.encode()): encode([path, count]) for path, count in paths.items()}
     for kid, ticket in fleet.tickets.items():
-        fields = b"".join(map(cbor.encode, (kid, ticket.scope, ticket.count, ticket.used, ticket.expires_ms)))
-        flags = BOOLEANS[ticket.peers] + BOOLEANS[ticket.withdrawn]
-        rows[_key(TICKETS, tenant_of(ticket.scope), kid)] = b"\x87" + fields + flags
+        fields = kid, ticket.scope, ticket.count, ticket.used, ticket.expires_ms, ticket.peers, ticket.withdrawn
+        rows[key_of(TICKETS, tenant_of(ticket.scope), kid)] = encode(fields)
     for path, agent in fleet.agents.items():
         peer = path, agent.key_list.kid(), agent.key_list.key(ED25519), agent.attributes
-        rows[_key(PEERS, f"{tenant_of(path)}/{agent.ticket.hex()}", path.encode())] = cbor.encode(peer)
-        rows[_key(AGENTS, tenant_of(path), path.encode())] = cbor.encode([peer, *_status(agent)])
-    rows |= {_key(REPORTED, "*", key): cbor.encode(row) for key, row in state.versions.reported.items()}
+        rows[key_of(PEERS, f"{tenant_of(path)}/{agent.ticket.hex()}", path.encode())] = encode(peer)
+        rows[key_of(AGENTS, tenant_of(path), path.encode())] = encode([peer, *_status(agent)])
+    rows |= {key_of(REPORTED, "*", key): encode(row) for key, row in state.versions.reported.items()}
     clock = fleet.silence
     for at_ms, path in clock.queue():
-        rows[_key(AGENT_DUE, "*", at_ms.to_bytes(8, "big") + path.encode())] = cbor.encode([at_ms, path])
+        rows[key_of(AGENT_DUE, "*", at_ms.to_bytes(8, "big") + path.encode())] = encode([at_ms, path])
     if clock.set_ms is not None:
-        rows[_key(AGENT_CLOCK, "*")] = cbor.encode([clock.now_ms, clock.set_ms, clock.next_ms])
+        rows[key_of(AGENT_CLOCK, "*")] = encode([clock.now_ms, clock.set_ms, clock.next_ms])
     return rows
 
 
-def _rule_rows(rules) -> dict:
-    rows = {row_key(key): cbor.encode(rule.row(key)) for key, rule in rules.active.items()}
-    rows |= {row_key(key): proposal.row(key) for key, proposal in rules.proposals.items()}
-    for key, at_ms in rules.queue().items():
-        name = at_ms.to_bytes(8, "big") + sha256(row_key(key)).digest()
-        rows[_key(DUE, "*", name)] = cbor.encode([at_ms, row_key(key)])
+def _subject_row(subject) -> bytes:
+    entries = b"".join(pack(">32s32sHQ", *entry) for entry in subject.entries)
+    counters = [
+        (name, counter.offences, counter.until_ms, b"".join(pack(">Q4s32s", *count) for count in counter.counts))
+        for name, counter in sorted(subject.counters.items())
+    ]
+    return encode([subject.ages_from_ms, entries, subject.published, subject.counts_from_ms, counters])
+
+
+def _conduct_rows(state) -> dict:
+    rows, rules, streams = {}, state.rules, Counter(kid for kid, _ in state.windows.streams)
+    for kid in streams.keys() | rules.quarantined.keys():
+        tenant, conduct = state.keys[kid].tenant, state.conduct[kid]
+        row = [conduct.rules.row(), conduct.refuted.row(), rules.in_quarantine(kid), streams[kid]]
+        rows[key_of(CONDUCT, tenant, kid)] = encode([*row, markers_of(state, kid), rules.room(tenant, kid)])
+    return rows
+
+
+def _expiring_rows(state) -> dict:
+    rows = {row_key(key): encode(rule.row(key)) for key, rule in state.rules.active.items()}
+    rows |= {row_key(key): pending.row(key) for key, pending in state.rules.pending.items()}
+    rows |= {key: encode([marker.seq, marker.expires_ms]) for key, marker in state.markers.items()}
+    rows |= {key: encode(budget.row()) for key, budget in state.budgets.items()}
+    for key, at_ms in state.expiries().items():
+        rows[key_of(DUE, "*", at_ms.to_bytes(8, "big") + sha256(key).digest())] = encode([at_ms, key])
     return rows
 
 
@@ -57,18 +79,14 @@ def _policy_rows(state) -> dict:
     for (tenant, policy), one in state.activity.items():
         if one != Activity():
             numbers = one.revision, one.matches, one.blocks, one.late, one.too_wide, one.too_many
-            row = [policy, *numbers, sorted(one.recent.items())]
-            rows[_key(ACTIVITY, tenant, "/".join(policy).encode())] = cbor.encode(row)
+            row = [policy, *numbers]
+            rows[key_of(ACTIVITY, tenant, "/".join(policy).encode())] = encode(row)
     for (tenant, policy, position, kid), meters in state.usage.items():
         name = "/".join(policy).encode() + bytes([0, position]) + (kid or b"")
-        rows[_key(USAGE, tenant, name)] = cbor.encode([[policy, position, kid], *meters])
+        rows[key_of(USAGE, tenant, name)] = encode([[policy, position, kid], *meters])
     if state.review_from is not None:
-        rows[_key(REVIEW, "*")] = cbor.encode([state.review_from])
+        rows[key_of(REVIEW, "*")] = encode([state.review_from])
     return rows
-
-
-def _key(space: int, scope: str, name: bytes = b"") -> bytes:
-    return bytes([space]) + scope.encode() + b"\0" + name
 
 
 def _status(agent) -> tuple:

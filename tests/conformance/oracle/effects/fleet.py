@@ -116,7 +116,7 @@ class Fleet:
         return self.agents[path].key_list.kid() if path in self.agents else None
 
     def _register(self, kid: bytes, scope: str, event_type: str, algorithms: list) -> None:
-        key = Key(kid, tenant_of(scope), [event_type], algorithms, "whole", 0, False, False, of_agent=True)
+        key = Key(kid, tenant_of(scope), [event_type], algorithms, "whole", 0, False, of_agent=True)
         self.state.keys[kid] = key
 
     def _enrol(self, event, enrolment, now: int) -> str:

@@ -17,11 +17,11 @@ class Key:
     algorithms: list
     demand: str
     standing_bp: int
-    denies_alone: bool
     all_tenants: bool
     owner: str = ""
     groups: list = field(default_factory=list)
     ended: bool = False
+    stolen: bool = False
     # Whether the key has the role `agent`, like the keys of tickets and agents.
     of_agent: bool = False
 

@@ -1,4 +1,4 @@
-"""The parameters with their defaults and bounds (section 9), and basis-point arithmetic."""
+"""The parameters with their defaults and bounds (section 9)."""
 
 from .errors import TraceError
 
@@ -16,21 +16,13 @@ PARAMETERS = {
     "severity_6": (10_000, 0, BP_SCALE),
     "severity_99": (500, 0, BP_SCALE),
     "half_life_ms": (86_400_000, 60_000, 31_536_000_000),
-    "deny_score": (8_000, 1_000, BP_SCALE),
-    "lift_score": (6_000, 0, BP_SCALE),
-    "corroboration": (3, 3, 16),
-    "corroboration_floor": (500, 1, BP_SCALE),
-    "rule_ttl_ms": (3_600_000, 60_000, 2_592_000_000),
+    "weight_floor": (500, 1, BP_SCALE),
     "requested_ttl_max_ms": (2_592_000_000, 60_000, 31_536_000_000),
     "automatic_priority": (100, 0, 1_000),
-    "conduct_gain": (500, 0, BP_SCALE),
-    "conduct_loss": (500, 0, BP_SCALE),
-    "conduct_loss_false": (2_000, 0, BP_SCALE),
     "max_age_ms": (300_000, 1_000, 31_536_000_000),
     "ahead_ms": (300_000, 60_000, 3_600_000),
     "gap_ms": (600_000, 60_000, 86_400_000),
     "quarantine_heights": (10_000, 100, 10_000_000),
-    "shared_findings": (0, 0, 1),
     "scores_max": (1_000_000, 1, 100_000_000),
     "rules_max": (100_000, 1, 100_000),
     "redrives_max": (100_000, 1, 100_000_000),
@@ -40,11 +32,6 @@ PARAMETERS = {
 }
 
 DEFAULTS = {name: default for name, (default, _, _) in PARAMETERS.items()}
-
-
-def bp_of(number: int, share: int) -> int:
-    """Returns `share` basis points of a number, rounded down."""
-    return number * share // BP_SCALE
 
 
 def check(parameters: dict) -> None:

@@ -13,7 +13,7 @@ from .errors import TraceError
 from .protection import Protection
 
 ENABLED, SHADOW, DISABLED, REMOVED = MODES = "enabled", "shadow", "disabled", "removed"
-OFF = "off"
+BUILT_IN = Protection(())
 MAX_BLOCKS = 1_000
 TIMES_MS = {"s": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 SIZES = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -21,9 +21,10 @@ AMOUNT = re.compile(r"([0-9]*)([A-Za-z]*)\Z")
 
 
 @dataclass
-class PolicyRule:
+class Clause:
     """One entry of a policy's `rules`. Only the actions that count have lifetimes."""
 
+    position: int
     name: str
     action: str
     condition: str
@@ -37,6 +38,10 @@ class PolicyRule:
     def matches(self, facts) -> bool:
         """Returns whether the condition holds and the requirement does not."""
         return facts.value(self.condition) and not facts.value(self.require)
+
+    def reads_score(self) -> bool:
+        """Returns whether the clause reads the entries of the subject."""
+        return any(name in self.condition + self.require for name in ("subject.score", "subject.producers"))
 
 
 @dataclass
@@ -61,25 +66,26 @@ class Policy:
 
     def _read(self, plain: dict) -> None:
         self.tenant, self.name = self.id = plain["tenant"], plain["name"]
-        # The score is None, `OFF`, or the thresholds (deny, lift, ttl in ms).
-        self.score = score = plain.get("score")
-        if score not in (None, OFF):
-            self.score = score["deny"], score["lift"], _amount(score["ttl"], TIMES_MS)
+        self.propose_if = plain.get("propose_if", "false")
+        self.protected = Protection(map(_subject, plain.get("protected", [])))
         self.weight, self.max_blocks = plain.get("weight"), plain.get("max_blocks", MAX_BLOCKS)
         self.never_block = Protection(map(_subject, plain.get("never_block", [])))
-        self.rules = [_rule(one) for one in plain.get("rules", [])]
+        self.clauses = [_clause(*entry) for entry in enumerate(plain.get("rules", []))]
         self.quotas = [_quota(one) for one in plain.get("quotas", [])]
 
-    def describe(self, rule: PolicyRule) -> str:
-        """Returns the words with which dead letters and reasons name a policy rule."""
-        return f"policy {self.tenant}/{self.name} revision {self.revision}, rule {rule.name}"
+    def revision_id(self) -> tuple:
+        """Returns the first two parts of the ids of this revision's counters."""
+        return self.tenant != ALL_TENANTS, self.revision
+
+    def describe(self, clause: Clause) -> str:
+        """Returns the words with which dead letters name a clause."""
+        return f"policy {self.tenant}/{self.name} revision {self.revision}, clause {clause.name}"
 
 
 class Policies:
     """The current policies by (tenant, name), and the number of each tenant's changes."""
 
-    def __init__(self, protection: Protection):
-        self.protection = protection
+    def __init__(self):
         self.current, self.changes = {}, {}
 
     def set(self, policy: Policy, replaced: int, tenants: set):
@@ -108,28 +114,32 @@ class Policies:
         found = [one for one in self.in_force(tenant) if one.mode == ENABLED]
         return sorted(found, key=lambda one: one.tenant == ALL_TENANTS)
 
-    def of_score(self, scope: str, name):
-        """Returns the policy that sets the score of a scope, or None. No policy sets the score of a producer."""
-        return next((one for one in self.enabled(scope) if one.score is not None and name[0] != "producer"), None)
+    def protects(self, name) -> bool:
+        """Returns whether a subject is protected."""
+        return BUILT_IN.covers(name) or any(policy.protected.covers(name) for policy in self.enabled(ALL_TENANTS))
 
-    def spares(self, scope: str, name) -> bool:
-        """Returns whether a subject is protected or never blocked. `*` spares what any tenant spares."""
-        lists = self.current.values() if scope == ALL_TENANTS else self.enabled(scope)
-        is_listed = any(one.mode == ENABLED and one.never_block.covers(name) for one in lists)
-        return is_listed or self.protection.covers(name)
+    def spares(self, tenant: str, name) -> bool:
+        """Returns whether a subject is protected or never blocked."""
+        return self.protects(name) or any(policy.never_block.covers(name) for policy in self.enabled(tenant))
+
+
+def first_policies(files, protected) -> list:
+    """Returns the policies of a genesis. Its protected subjects become the last one."""
+    listed = {"name": "protected", "tenant": ALL_TENANTS, "protected": [{kind: value} for kind, value in protected]}
+    texts = [*files, json.dumps({"policy": listed})] if protected else files
+    return [Policy(text, ENABLED) for text in texts]
 
 
 def _fit_together(policies: list) -> bool:
     """Checks the bounds of a tenant that do not depend on the compiled form."""
-    rules = [rule for policy in policies for rule in policy.rules]
+    clauses = [clause for policy in policies for clause in policy.clauses]
     enabled = [policy for policy in policies if policy.mode == ENABLED]
     bounds = (
-        (len(policies), 16),
-        (len(rules), 64),
-        (sum(rule.count for rule in rules if rule.for_ms), 400),
-        (sum(bool(rule.distinct) for rule in rules), 16),
+        (len(policies), 20),
+        (len(clauses), 64),
+        (sum(clause.count for clause in clauses if clause.for_ms), 400),
+        (sum(bool(clause.distinct) for clause in clauses), 16),
         (sum(len(policy.quotas) for policy in policies), 16),
-        (sum(policy.score is not None for policy in enabled), 1),
         (sum(policy.weight is not None for policy in enabled), 1),
     )
     return all(used <= most for used, most in bounds)
@@ -146,9 +156,10 @@ def _subject(entry) -> tuple:
     return "cidr" if "/" in entry else "ip", entry
 
 
-def _rule(plain: dict) -> PolicyRule:
+def _clause(position: int, plain: dict) -> Clause:
     lifetimes = plain.get("for", [])
-    return PolicyRule(
+    return Clause(
+        position=position,
         name=plain["name"],
         action=plain["action"],
         condition=plain.get("condition", "true"),

@@ -1,4 +1,4 @@
-"""Protected subjects: fixed ranges, the genesis list, and all IPv6 embeddings of their IPv4 addresses."""
+"""Protected subjects: fixed ranges, listed subjects, and all IPv6 embeddings of their IPv4 addresses."""
 
 from functools import cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
@@ -55,6 +55,23 @@ def is_wider(subject, ipv4: int, ipv6: int) -> bool:
     """Returns whether a subject is a prefix shorter than these lengths, also in an embedding of IPv4."""
     own = network(subject)
     return own is not None and any(one.prefixlen < {4: ipv4, 6: ipv6}[one.version] for one in (own, *inside(own)))
+
+
+@cache
+def family_of(subject) -> str:
+    """Returns the family of a subject (section 12)."""
+    own = network(subject)
+    if own is None:
+        return "other"
+    is_ipv4 = own.version == 4 or any(own.subnet_of(prefix) for prefix in EMBEDDINGS if prefix.prefixlen == 96)
+    return "ipv4" if is_ipv4 else "ipv6"
+
+
+def site_of(subject):
+    """Returns the /48 that contains a subject of the family IPv6, or None."""
+    if family_of(subject) != "ipv6" or network(subject).prefixlen < 48:
+        return None
+    return "cidr", str(network(subject).supernet(new_prefix=48))
 
 
 def inside(found) -> list:

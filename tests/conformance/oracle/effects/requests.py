@@ -8,28 +8,16 @@ from cybermesh.access import ALL_TENANTS, is_path, tenant_of
 from cybermesh.messages import text_is_clean
 from cybermesh.protobuf import BYTES, ENUM, STRING, UINT32, UINT64, Field, Message, DecodeError, decode
 
+from .automatic import obsolescence
+from .commands import in_order
 from .protection import is_wider
-from .rules import (
-    ACTIONS,
-    HELD_APPROVAL,
-    HELD_LIFT,
-    ORIGINS,
-    REQUESTED,
-    RESTS_ON_MAX,
-    SCORE,
-    SUSPEND,
-    Rule,
-    proposal_key,
-    rule_key,
-)
-from .scores import Subject
+from .rules import ACTIONS, BLOCKING, HELD_APPROVAL, HELD_LIFT, REQUESTED, SUSPEND, Rule, pending_key, row_key, rule_key
 from .subjects import RULED
 
 MEDIA_TYPE = "application/vnd.cybermesh.rule.v1+protobuf"
 REQUEST_BYTES_MAX = 1_024
 REASON_MAX, PRIORITY_MAX = 256, 1_000
 ACTION_NAMES = {number: name for name, number in ACTIONS.items()}
-BLOCKING = ("deny", "quarantine")
 SWITCH = ("rules", "automatic")
 
 RULE_REQUEST = Message(
@@ -39,7 +27,7 @@ RULE_REQUEST = Message(
     Field(3, "ttl_ms", UINT64),
     Field(4, "reason", STRING),
     Field(5, "action", ENUM),
-    Field(6, "proposal", BYTES),
+    Field(6, "pending", BYTES),
 )
 
 
@@ -57,16 +45,22 @@ def request(state, event, key, name, now: int):
     if tenant_of(scope) not in state.tenants():
         return "rule.tenant"
     action = verb if verb in ACTIONS else ACTION_NAMES[asked.action]
-    frees_key = (verb, action, name[0]) == ("lift", "quarantine", "producer")
-    if not (name == SWITCH if action == SUSPEND else name[0] in RULED or frees_key):
+    is_about_key = verb in ("lift", "approve") and (action, name[0]) == ("quarantine", "producer")
+    if not (name == SWITCH if action == SUSPEND else name[0] in RULED or is_about_key):
         return "rule.subject"
-    if verb in BLOCKING and state.protection.covers(name):
-        return "rule.protected"
     target = rule_key(name, REQUESTED, scope, action)
+    marked = sha256(row_key(target)).digest()
+    return in_order(state, event, marked, now, lambda: _run(state, event, verb, target, asked, now))
+
+
+def _run(state, event, verb: str, target, asked, now: int):
+    key, (scope, action) = state.keys[event.producer], target[3:]
+    if verb in BLOCKING and state.policies.protects(target[:2]):
+        return "rule.protected"
     if verb == "lift":
         return _ask_lift(state, target, key, asked.reason, now)
     if verb == "approve":
-        return _approve(state, target, event, key, asked.proposal, now)
+        return _approve(state, target, event, key, asked.pending, now)
     rule = Rule(scope, action, asked.priority, now, now + asked.ttl_ms, [event.id], asked.reason, state.height, key.kid)
     if _needs_four_eyes(state, target):
         return _propose(state, target, rule, HELD_APPROVAL, now)
@@ -87,7 +81,7 @@ def _put(state, target, rule: Rule, has_room: bool = False):
 
 
 def _propose(state, target, rule: Rule, held: int, now: int):
-    key = proposal_key(target, rule)
+    key = pending_key(target, rule)
     if state.rules.is_full(key, state.parameters["rules_max"]):
         return "rule.full"
     return state.rules.propose(key, rule, held, now)
@@ -104,62 +98,43 @@ def _ask_lift(state, target, key, reason: str, now: int):
 
 
 def _lift(state, target, now: int, only_automatic=False) -> bool:
-    """Ends the rules and proposals of a subject, scope and action, and returns whether there were any."""
+    """Ends the rules and pending rules of a subject, scope and action, and returns whether there were any."""
     rules, name, (scope, action) = state.rules, target[:2], target[3:]
-    origins = [origin for origin in ORIGINS if origin != REQUESTED or not only_automatic]
-    keys = [rule_key(name, origin, scope, action) for origin in origins]
-    lifted = [key for key in keys if key in rules.active and rules.active[key].action == action]
-    ended = [key for key in rules.proposed(name, scope, action) if key[2] in origins]
-    for key in lifted:
-        rules.lift(key)
+    ended = [key for key in rules.of_target(name, scope, action) if key[2] != REQUESTED or not only_automatic]
     for key in ended:
-        rules.end_proposal(key)
-    found = {key[2] for key in lifted + ended}
-    state.reached["lifts of automatic rules"] += bool(found - {REQUESTED})
-    if found and action in BLOCKING and "/" not in scope:
-        if scope != ALL_TENANTS:
-            _forget(state, scope, name, scope, now)
-        if state.parameters["shared_findings"] or (SCORE in found and scope == ALL_TENANTS):
-            _forget(state, ALL_TENANTS, name, scope, now)
-    return bool(found)
-
-
-def _forget(state, row: str, name, scope: str, now: int) -> None:
-    state.touch((row, *name))
-    subject = state.subjects.setdefault((row, *name), Subject())
-    if row == scope:
-        subject.counters, subject.residue, subject.counts_from_ms = {}, 0, now
-    for contribution in subject.contributions:
-        if scope in (ALL_TENANTS, contribution.tenant):
-            contribution.weight = 0
-    subject.ages_from_ms = max(subject.ages_from_ms, now)
+        rules.end(key)
+    state.reached["lifts of automatic rules"] += any(key[2] != REQUESTED for key in ended)
+    if ended and action in BLOCKING and "/" not in scope and scope != ALL_TENANTS:
+        with state.edit(scope, name, now, is_change=True) as subject:
+            subject.entries, subject.counters, subject.counts_from_ms = [], {}, now
+    return bool(ended)
 
 
 def _approve(state, target, event, approver, wanted: bytes, now: int):
     rules = state.rules
-    keys = rules.proposed(target[:2], *target[3:])
-    key = next((key for key in keys if sha256(rules.proposals[key].row(key)).digest() == wanted), None)
-    if key is None or rules.proposals[key].expires_ms <= now:
-        return "rule.proposal_unknown"
-    proposed, held = rules.proposals[key].rule, rules.proposals[key].held
+    keys = [key for key in rules.of_target(target[:2], *target[3:]) if key in rules.pending]
+    key = next((key for key in keys if sha256(rules.pending[key].row(key)).digest() == wanted), None)
+    if key is None or rules.pending[key].expires_ms <= now or obsolescence(state, key):
+        return "rule.pending_unknown"
+    proposed, held = rules.pending[key].rule, rules.pending[key].held
     proposer = state.keys.get(proposed.by)
     if proposer is not None and proposer.ended:
-        return "rule.proposal_unknown"
+        return "rule.pending_unknown"
     if proposer is not None and proposer.owner == approver.owner:
-        return "rule.own_proposal"
+        return "rule.own_request"
     if held == HELD_LIFT:
         _lift(state, target, now)
         state.reached["approved lifts"] += 1
         return None
     lifetime = min(proposed.expires_ms - proposed.made_ms, state.parameters["requested_ttl_max_ms"])
-    cited, by = [event.id, *proposed.rests_on][:RESTS_ON_MAX], (proposer or approver).kid
+    cited, by = [*proposed.rests_on, event.id], (proposer or approver).kid
     rule = replace(proposed, made_ms=now, expires_ms=now + lifetime, rests_on=cited, height=state.height, by=by)
     if proposer is None and _needs_four_eyes(state, target):
         refused = _propose(state, target, rule, HELD_APPROVAL, now)
     else:
         refused = _put(state, target, rule, has_room=proposer is not None)
     if refused is None:
-        rules.end_proposal(key)
+        rules.end(key)
         state.reached["approvals"] += 1
     return refused
 
@@ -178,4 +153,4 @@ def _read(event, verb: str, ttl_max: int):
     ttl_fits = 1 <= asked.ttl_ms <= ttl_max if verb in ACTIONS else asked.ttl_ms == 0
     action_fits = asked.action == 0 if verb in ACTIONS else asked.action in ACTION_NAMES
     fits = scope_fits and asked.priority <= PRIORITY_MAX and ttl_fits and reason_fits and action_fits
-    return asked if fits and len(asked.proposal) == (32 if verb == "approve" else 0) else None
+    return asked if fits and len(asked.pending) == (32 if verb == "approve" else 0) else None

@@ -1,104 +1,78 @@
-"""Contributions, decay, scores and corroboration (section 4)."""
+"""The row of a subject: entries, decay, the score and its publication (section 4)."""
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from .parameters import BP_SCALE
+from .parameters import BP_SCALE, UNIT_OF_WEIGHT
 
-CONTRIBUTIONS_MAX = 64
-UNIT = 100_000_000
+ENTRIES_MAX = 8
 # A weight of 10,000 reaches 0 after 14 half-lives.
 HALVINGS = 14
+BAND = 500
 
-NONE, CONFIRMED, REFUTED, FALSE_POSITIVE = "none", "confirmed", "refuted", "false_positive"
 
+class Entry(NamedTuple):
+    """The strongest finding of one producer."""
 
-@dataclass
-class Contribution:
-    """One finding, with its producer's registration at that time."""
-
+    kid: bytes
     event: bytes
-    producer: bytes
-    tenant: str
-    denies_alone: bool
     weight: int
     at_ms: int
-    verdict: str = NONE
 
-    def is_unrefuted(self) -> bool:
-        """Returns whether the contribution is unrefuted."""
-        return self.verdict not in (REFUTED, FALSE_POSITIVE)
-
-
-@dataclass
-class Contributor:
-    """A counting producer with its heaviest contribution."""
-
-    producer: bytes
-    tenant: str
-    denies_alone: bool
-    confirmed: bool
-    event: bytes
-    weight: int
+    def weight_at(self, now: int, half_life: int) -> int:
+        """Returns the decayed weight."""
+        return decayed(self.weight, self.at_ms, now, half_life)
 
 
 @dataclass
 class Subject:
-    """The findings about one subject."""
+    """The row of one subject in one tenant."""
 
-    contributions: list = field(default_factory=list)
-    residue: int = 0
-    residue_at_ms: int = 0
-    folded: bool = False
     ages_from_ms: int = 0
+    entries: list = field(default_factory=list)
+    # The time of the last record, and its scores for each half-life.
+    published: tuple = (0, ())
     counts_from_ms: int = 0
-    # The counters by (is the tenant's own policy, revision, position of the policy rule).
+    # The counters by (is the tenant's own policy, revision, position of the clause, is doubted).
     counters: dict = field(default_factory=dict)
 
-    def add(self, contribution: Contribution, now: int, half_life: int) -> None:
-        """Appends a contribution. A full list folds one contribution first."""
-        if len(self.contributions) == CONTRIBUTIONS_MAX:
-            self._fold(now, half_life)
-        self.contributions.append(contribution)
-        self.ages_from_ms = max(self.ages_from_ms, now)
-
-    def _fold(self, now: int, half_life: int) -> None:
-        by = self.by_producer()
-        most = max(map(len, by.values()))
-        # The list is in order of application, so the first match is the oldest.
-        gone = next(one for one in self.contributions if len(by[one.producer]) == most)
-        self.contributions.remove(gone)
-        self.folded = True
-        weight = decayed(gone.weight, gone.at_ms, now, half_life) if gone.is_unrefuted() else 0
-        if weight > decayed(self.residue, self.residue_at_ms, now, half_life):
-            self.residue, self.residue_at_ms = weight, now
-
-    def by_producer(self) -> dict:
-        """The contributions of each producer, each in the order of application."""
-        found = {}
-        for one in self.contributions:
-            found.setdefault(one.producer, []).append(one)
-        return found
+    def add(self, finding: Entry, own: Entry | None, now: int, half_life: int) -> None:
+        """Makes a finding an entry if it is strong enough. `own` is the present entry of its producer."""
+        new = finding.weight_at(now, half_life)
+        if new == 0:
+            return
+        if own is not None:
+            if 16 * new < 17 * own.weight_at(now, half_life):
+                return
+            self.entries.remove(own)
+        elif len(self.entries) == ENTRIES_MAX:
+            old, weakest = min((entry.weight_at(now, half_life), entry) for entry in self.entries)
+            if old >= new:
+                return
+            self.entries.remove(weakest)
+        self.entries = sorted([*self.entries, finding])
 
     def score(self, now: int, half_life: int) -> int:
         """Returns the score in basis points."""
-        rest = UNIT
-        for _, own in sorted(self.by_producer().items()):
-            rest = rest * (BP_SCALE - _heaviest(own, now, half_life)[0]) // BP_SCALE
-        combined = (UNIT - rest) // BP_SCALE
-        return max(combined, decayed(self.residue, self.residue_at_ms, now, half_life))
+        rest = UNIT_OF_WEIGHT
+        for entry in self.entries:
+            rest = rest * (BP_SCALE - entry.weight_at(now, half_life)) // BP_SCALE
+        return (UNIT_OF_WEIGHT - rest) // BP_SCALE
 
-    def counting(self, now: int, half_life: int, floor: int) -> list:
-        """The producers that count, ascending."""
-        found = []
-        for producer, own in sorted(self.by_producer().items()):
-            weight, event = _heaviest(own, now, half_life)
-            if weight < floor:
-                continue
-            confirmed = any(one.verdict == CONFIRMED for one in own)
-            found.append(
-                Contributor(producer, own[-1].tenant, own[-1].denies_alone, confirmed, event, weight)
-            )
-        return found
+    def counting(self, now: int, parameters: dict) -> list:
+        """Returns the entries that count."""
+        half_life, floor = parameters["half_life_ms"], parameters["weight_floor"]
+        return [entry for entry in self.entries if entry.weight_at(now, half_life) >= floor]
+
+    def publish(self, now: int, half_life: int) -> None:
+        """Projects the score anew if it has left the band that consumers expect."""
+        at_ms, scores = self.published
+        halvings, rest = divmod(now - at_ms, half_life)
+        before, after = (*scores[halvings:], 0, 0)[:2]
+        expected = before - (before - after) * rest // half_life
+        if self.score(now, half_life) // BAND != expected // BAND:
+            projected = (self.score(now + step * half_life, half_life) for step in range(HALVINGS))
+            self.published = now, tuple(score for score in projected if score >= BAND)
 
 
 def decayed(weight: int, at_ms: int, now: int, half_life: int) -> int:
@@ -109,19 +83,3 @@ def decayed(weight: int, at_ms: int, now: int, half_life: int) -> int:
         return 0
     base = weight >> halvings
     return base - base * (age % half_life) // (2 * half_life)
-
-
-def corroboration_points(counting) -> int:
-    """Returns 2 points for a tenant's first producer, 1 for each other producer, and 1 for each confirmed producer."""
-    tenants = {one.tenant for one in counting}
-    return len(tenants) + len(counting) + sum(one.confirmed for one in counting)
-
-
-def _heaviest(own, now: int, half_life: int):
-    """Returns a producer's largest unrefuted decayed weight, and the oldest event with that weight."""
-    best = 0, None
-    for one in own:
-        weight = decayed(one.weight, one.at_ms, now, half_life) if one.is_unrefuted() else 0
-        if weight > best[0]:
-            best = weight, one.event
-    return best

@@ -1,6 +1,7 @@
 """The reference state and the order of checks (sections 1, 2 and 4)."""
 
-from collections import Counter
+from collections import Counter, defaultdict
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -8,26 +9,29 @@ from hashlib import sha256
 from cybermesh.access import ALL_TENANTS
 from cybermesh.agents import ENFORCED, ENROL
 
-from . import automatic, counting, quotas
+from . import automatic, commands, quotas
 from .conditions import Facts
+from .encoding import key_of
+from .findings import apply_finding, is_evidence
 from .fleet import Fleet
 from .keys import RESERVED, Key
-from .parameters import UNIT_OF_WEIGHT, BP_SCALE
-from .policies import ENABLED, Policies, Policy
-from .protection import Protection
+from .policies import Policies, Policy, first_policies
 from .readers import Readers
 from .requests import request
 from .rights import Rights
-from .rules import Rules
-from .scores import HALVINGS, Contribution, Subject
+from .rules import Rules, row_key
+from .scores import HALVINGS, Subject
 from .silence import earliest
-from .subjects import SCORED, normalize
+from .slots import Conduct
+from .subjects import normalize
 from .verdicts import VERDICTS, apply_verdict
 from .versions import Versions
 from .window import Windows
 
 RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Suspend.v1", "Rule.Lift.v1", "Rule.Approve.v1")
-SCORES_PER_CHANGE = 2
+ROWS_PER_CHANGE = 2
+EXPIRIES_MAX = 4_096
+SUBJECTS_SPACE = 10
 APPLIED, LATE = "event.applied", "event.applied_late"
 
 
@@ -62,6 +66,10 @@ class Event:
     clearance: int = 0
     tlp: int = 0
 
+    def time(self, now: int) -> int:
+        """Returns the time at which the event counts."""
+        return min(self.created_at_ms, now)
+
 
 class State:
     """The state of the effects."""
@@ -69,7 +77,6 @@ class State:
     def __init__(self, parameters: dict, protected, keys, principals=(), chain=bytes(32), policies=(), versions=()):
         self.chain, self.height = chain, 0
         self.parameters = dict(parameters)
-        self.protection = Protection(protected)
         self.keys = {key.kid: key for key in keys}
         self.windows = Windows()
         # How often the replay has taken each path that a comparison should cover.
@@ -79,20 +86,20 @@ class State:
         self.fleet = Fleet(self)
         self.readers = Readers()
         self.versions = Versions(*versions)
-        # The scores by (scope, kind, value).
+        # The rows of subjects by (tenant, kind, value).
         self.subjects = {}
-        self.conduct = {}
+        self.conduct = defaultdict(Conduct)
+        # The markers and the budgets by the keys of their rows.
+        self.markers, self.budgets = {}, {}
         # The audit leaves of the current block: (kind, kid, stream, first, last, bitmap).
         self.audit = []
-        # The time of the last finding of each score that held no rule before the current block.
-        self.unheld = {}
-        # The scores that a finding or verdict of the current block has reached, as they were before.
-        self.touched = {}
-        # The number of scores that the current block has deleted before their expiry.
+        # The rows of subjects before the current block, and the keys of those that it has changed.
+        self.before, self.changed = {}, set()
+        # The number of subjects that the current block has deleted before their expiry.
         self.evicted = 0
-        self.policies = Policies(self.protection)
-        for text in policies:
-            self.policies.set(Policy(text, ENABLED), 0, self.tenants())
+        self.policies = Policies()
+        for policy in first_policies(policies, protected):
+            self.policies.set(policy, 0, self.tenants())
         # The activity by (tenant, policy id), and the meters by (tenant, policy id, quota, kid or None).
         self.activity, self.usage = {}, {}
         # The lowest key that the running review has not looked at, or None.
@@ -101,36 +108,68 @@ class State:
         self.denials = []
 
     def begin_block(self, now: int) -> None:
-        """Starts a block, lifts the expired rules, and advances the agents' clock."""
+        """Starts a block, deletes the expired rows, and advances the agents' clock."""
         self.height += 1
-        self.audit, self.touched, self.evicted = [], {}, 0
-        self.unheld = {key: one.ages_from_ms for key, one in self.subjects.items() if key not in self.rules.held}
+        self.audit, self.evicted = [], 0
+        self.before, self.changed = dict(self.subjects), set()
         self.rules.left_out, self.rules.changes, self.denials = set(), [], []
-        automatic.handle_due(self, now)
+        self._expire(now)
         self.fleet.silence.begin_block(now)
 
+    def _expire(self, now: int) -> None:
+        due = sorted((at_ms, sha256(key).digest(), key) for key, at_ms in self.expiries().items() if at_ms <= now)
+        rules = {row_key(key): key for key in self.rules.all_keys()}
+        for _, _, key in due[:EXPIRIES_MAX]:
+            if key in rules:
+                self.rules.end(rules[key])
+            else:
+                del (self.markers if key in self.markers else self.budgets)[key]
+
     def end_block(self, now: int) -> None:
-        """Ends a block, and deletes the oldest scores of each changed scope if they are expired or too many."""
+        """Ends a block: reviews rules, deletes the old rows of subjects, and publishes scores."""
         self.fleet.silence.end_block()
-        automatic.review(self)
-        for scope, changes in Counter(key[0] for key in self.touched).items():
-            oldest = sorted((at_ms, key_hash(key), key) for key, at_ms in self.unheld.items() if key[0] == scope)
-            for at_ms, _, key in oldest[: SCORES_PER_CHANGE * changes]:
-                expired = now - at_ms >= HALVINGS * self.parameters["half_life_ms"]
-                too_many = sum(other[0] == scope for other in self.subjects) > self.parameters["scores_max"]
-                changed = key in self.rules.held or self.touched.get(key, self.subjects[key]) != self.subjects[key]
-                if (expired or too_many) and not changed:
-                    del self.subjects[key]
-                    self.evicted += not expired
+        automatic.review(self, now)
+        for tenant, changes in Counter(key[0] for key in self.changed).items():
+            self._delete_old_rows(tenant, ROWS_PER_CHANGE * changes, now)
+        for key in self.changed & self.subjects.keys():
+            self.subjects[key].publish(now, self.parameters["half_life_ms"])
+
+    def _delete_old_rows(self, tenant: str, most: int, now: int) -> None:
+        own = [key for key in self.before if key[0] == tenant]
+        oldest = sorted((self.before[key].ages_from_ms, sha256(subject_key(key)).digest(), key) for key in own)
+        for at_ms, _, key in oldest[:most]:
+            expired = now - at_ms >= HALVINGS * self.parameters["half_life_ms"]
+            too_many = sum(other[0] == tenant for other in self.subjects) > self.parameters["scores_max"]
+            if (expired or too_many) and self.subjects[key] == self.before[key]:
+                del self.subjects[key]
+                self.evicted += not expired
+
+    def expiries(self) -> dict:
+        """Returns the expiry of each rule, pending rule, marker and budget, by the key of its row."""
+        rules = {row_key(key): rule for key, rule in (self.rules.active | self.rules.pending).items()}
+        return {key: row.expires_ms for key, row in (rules | self.markers | self.budgets).items()}
 
     def due_ms(self):
-        """Returns the time by which a rule or the agents' clock needs a block, or None."""
-        return earliest(self.fleet.silence.due_ms(), *self.rules.queue().values())
+        """Returns the time by which an expiry or the agents' clock needs a block, or None."""
+        return earliest(self.fleet.silence.due_ms(), *self.expiries().values())
 
-    def touch(self, key) -> None:
-        """Notes that an item is about to change a score."""
-        if key not in self.touched:
-            self.touched[key] = deepcopy(self.subjects.get(key))
+    @contextmanager
+    def edit(self, tenant: str, name, now: int, is_change: bool = False):
+        """Yields a copy of a subject's row, and stores the copy if it differs or `is_change` is set."""
+        key = tenant, *name
+        stored = self.subjects.get(key, Subject())
+        subject = deepcopy(stored)
+        yield subject
+        if is_change or subject != stored:
+            subject.ages_from_ms = max(subject.ages_from_ms, now)
+            self.subjects[key] = subject
+            self.changed.add(key)
+
+    def revoke(self, kid: bytes, stolen: bool) -> None:
+        """Ends a key. The revocation of a stolen key starts a review."""
+        self.keys[kid].ended = True
+        if stolen:
+            self.keys[kid].stolen, self.review_from = True, b""
 
     def tenants(self) -> set:
         """Returns `*` and the tenants that have ever had a key or a grant."""
@@ -145,12 +184,8 @@ class State:
         return refused
 
     def activity_of(self, tenant: str, policy):
-        """Returns the activity of a policy, or of the score for None."""
-        return self.activity.setdefault((tenant, policy.id if policy else ("", "")), automatic.Activity())
-
-    def counts_from(self, scope: str, name) -> int:
-        """Returns the time of the last lift that a subject's row remembers."""
-        return self.subjects.get((scope, *name), Subject()).counts_from_ms
+        """Returns the activity of a policy."""
+        return self.activity.setdefault((tenant, policy.id), automatic.Activity())
 
     def apply(self, event: Event, now: int) -> str:
         """Applies an event and returns its outcome."""
@@ -182,54 +217,16 @@ class State:
             return "event.type_reserved"
         if name is None:
             return "event.subject"
-        if word == "Verdict":
-            return apply_verdict(self, event, key, name, now)
-        if word == "Rule":
-            return request(self, event, key, name, now)
-        matches = counting.match(self, event, facts)
-        for policy, _, rule in counting.having(matches, "deny"):
-            self.denials.append(policy.describe(rule) + (f": {rule.message}" if rule.message else ""))
-            return "policy.denied"
-        if not is_evidence(event.type):
-            counting.count(self, event, name, facts, matches, now)
-            if not counting.having(matches, "ignore"):
-                self._apply_finding(event, key, name, now)
-        return None
-
-    def _apply_finding(self, event: Event, key: Key, name, now: int) -> None:
-        standing = key.standing_bp * self.conduct_of(key.kid) // BP_SCALE
-        severity = self.parameters[f"severity_{event.severity_id}"]
-        weight = severity * event.confidence_bp * standing // UNIT_OF_WEIGHT
-        about_itself = name == ("producer", key.kid.hex())
-        if weight == 0 or name[0] not in SCORED or about_itself or self.rules.in_quarantine(key.kid):
-            return
-        at_ms = min(event.created_at_ms, now)
-        added = Contribution(event.id, key.kid, key.tenant, key.denies_alone, weight, at_ms)
-        scope = self.score_scope(key)
-        if at_ms < max(self.counts_from(scope, name), self.counts_from(key.tenant, name)):
-            return
-        self.touch((scope, *name))
-        subject = self.subjects.setdefault((scope, *name), Subject())
-        subject.add(added, now, self.parameters["half_life_ms"])
-        automatic.evaluate(self, scope, name, now)
-
-    def score_scope(self, key: Key) -> str:
-        """Returns the scope of the scores that a key's findings and verdicts change."""
-        return ALL_TENANTS if self.parameters["shared_findings"] else key.tenant
-
-    def conduct_of(self, kid: bytes) -> int:
-        """A producer's conduct."""
-        return self.conduct.get(kid, BP_SCALE)
+        if word not in RESERVED:
+            return apply_finding(self, event, key, name, facts, now)
+        if commands.is_expired(self, event, now):
+            return "command.expired"
+        return apply_verdict(self, event, name, now) if word == "Verdict" else request(self, event, key, name, now)
 
 
-def is_evidence(event_type: str) -> bool:
-    """Returns whether events of this type are only recorded."""
-    return event_type.startswith("Evidence.") or event_type == "Person.Erase.v1"
-
-
-def key_hash(key) -> bytes:
-    """Returns the hash of a score's key in the state."""
-    return sha256(b"\x0a" + "\0".join(key).encode()).digest()
+def subject_key(key) -> bytes:
+    """Returns the key in the state of a (tenant, kind, value)."""
+    return key_of(SUBJECTS_SPACE, key[0], "\0".join(key[1:]).encode())
 
 
 def author_outcome(key, event: Event):

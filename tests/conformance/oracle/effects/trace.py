@@ -13,13 +13,11 @@ from .keys import Key
 from .parameters import check, check_all
 from .policies import MODES, Policy
 from .rights import Grant, Principal, Role
-from .rules import ORIGINS, rule_key
 from .state import Event
-from .subjects import normalize
 
 # The limit covers a block of 16 MiB with its changed rows.
 LINE_MAX = 256 * 1024 * 1024
-TABLES = ("subjects", "rules", "conduct", "streams", "roles", "principals", "audit")
+TABLES = ("streams", "roles", "principals", "audit")
 RIGHTS_ACTIONS = ("set_rights", "revoke_principal")
 FLEET_ACTIONS = ("issue_ticket", "withdraw_ticket", "remove_agent")
 
@@ -109,7 +107,6 @@ def read_key(plain) -> Key:
         algorithms=take_list(plain, "algorithms", int),
         demand=take(plain, "demand", str),
         standing_bp=take(plain, "standing_bp", int),
-        denies_alone=take(plain, "denies_alone", bool),
         all_tenants=take(plain, "all_tenants", bool),
         owner=take(plain, "owner", str),
         groups=take_list(plain, "groups", str),
@@ -204,20 +201,20 @@ def govern(state, plain) -> None:
         kid = take_bytes(plain, "kid", 32)
         if kid not in state.keys:
             raise TraceError(f"{action} of a key that is not registered")
-        _amend(state.keys[kid], plain) if action == "amend_key" else _revoke(state.keys[kid])
+        if action == "amend_key":
+            _amend(state.keys[kid], plain)
+            state.conduct[kid].refuted.counts.clear()
+        else:
+            state.revoke(kid, take(plain, "stolen", bool))
     else:
         raise TraceError(f"unknown governance action {action}")
 
 
 def _amend(key: Key, plain) -> None:
     key.types, key.demand = take_list(plain, "types", str), take(plain, "demand", str)
-    key.standing_bp, key.denies_alone = take(plain, "standing_bp", int), take(plain, "denies_alone", bool)
+    key.standing_bp = take(plain, "standing_bp", int)
     key.all_tenants, key.groups = take(plain, "all_tenants", bool), take_list(plain, "groups", str)
     _check_key(key)
-
-
-def _revoke(key: Key) -> None:
-    key.ended = True
 
 
 def read_writes(plain) -> list:
@@ -235,25 +232,6 @@ def table(after, name: str) -> list:
 
 def row_key(name: str, row):
     """Returns the key of a row."""
-    if name == "subjects":
-        return take(row, "scope", str), *_subject(row)
     if name in ("roles", "principals"):
         return take(row, "name", str)
-    if name == "rules":
-        return _rule_key(row)
-    kid = take_bytes(row, "kid", 32)
-    return kid if name == "conduct" else (kid, take(row, "stream", int))
-
-
-def _rule_key(row):
-    name, origin = _subject(row), take(row, "origin", str)
-    if origin not in ORIGINS:
-        raise TraceError(f"unknown rule origin {origin}")
-    return rule_key(name, origin, take(row, "scope", str), take(row, "action", str))
-
-
-def _subject(row):
-    name = take(row, "kind", str), take(row, "value", str)
-    if normalize(*name) != name:
-        raise TraceError(f"{name} is not in canonical form")
-    return name
+    return take_bytes(row, "kid", 32), take(row, "stream", int)

@@ -1,50 +1,65 @@
-"""Applies analysts' verdicts to contributions and to producers' conduct (section 6)."""
+"""Applies analysts' verdicts, and takes rules back (section 6)."""
 
 import re
 
-from .automatic import evaluate
-from .parameters import BP_SCALE, bp_of
-from .scores import CONFIRMED, FALSE_POSITIVE, REFUTED
+from .commands import in_order
+from .protection import site_of
+from .rules import BLOCKING, HELD_SHADOW, WITHOUT_CONDUCT
+from .scores import Subject
 
 EVENT_URN = re.compile(r"urn:cybermesh:event:([0-9a-f]{64})\Z")
-VERDICTS = {
-    "Verdict.Confirm.v1": CONFIRMED,
-    "Verdict.Refute.v1": REFUTED,
-    "Verdict.FalsePositive.v1": FALSE_POSITIVE,
-}
+CONFIRM, REFUTE, FALSE_POSITIVE = VERDICTS = "Verdict.Confirm.v1", "Verdict.Refute.v1", "Verdict.FalsePositive.v1"
 
 
-def apply_verdict(state, event, key, name, now: int):
-    """Applies a verdict, and returns the rejection, or None."""
+def apply_verdict(state, event, name, now: int):
+    """Applies a verdict, and returns its outcome, or None if it has refuted an event."""
     if state.rules.in_quarantine(event.producer):
         return "producer.quarantined"
     urn = EVENT_URN.match(event.resource)
     if urn is None:
         return "verdict.resource"
-    scope = state.score_scope(key)
-    subject = state.subjects.get((scope, *name))
-    about = bytes.fromhex(urn[1])
-    found = next((one for one in subject.contributions if one.event == about), None) if subject else None
-    if found is None:
-        return "verdict.too_old" if subject and subject.folded else "verdict.unknown"
-    if found.producer == event.producer:
+    judged = bytes.fromhex(urn[1])
+    return in_order(state, event, judged, now, lambda: _judge(state, event, name, judged, now))
+
+
+def _judge(state, event, name, judged: bytes, now: int):
+    rules, tenant = state.rules, event.tenant
+    names = dict.fromkeys([name, site_of(name) or name])
+    keys = [key for about in names for action in BLOCKING for key in rules.of_target(about, tenant, action)]
+    citing = [key for key in keys if judged in rules.rule(key).cited()]
+    signers = [entry.kid for entry in state.subjects.get((tenant, *name), Subject()).entries if entry.event == judged]
+    signers += [rules.rule(key).cited()[judged] for key in citing]
+    if event.producer in signers:
         return "verdict.own"
-    if found.tenant != key.tenant:
-        return "verdict.tenant"
-    verdict = VERDICTS[event.type]
-    if found.verdict == verdict:
-        return "verdict.repeated"
-    state.touch((scope, *name))
-    found.verdict = verdict
-    conduct = state.conduct_of(found.producer)
-    state.conduct[found.producer] = updated_conduct(conduct, verdict, state.parameters)
-    evaluate(state, scope, name, now)
+    if event.type == CONFIRM or not signers:
+        return "verdict.recorded"
+
+    with state.edit(tenant, name, now) as subject:
+        subject.entries = [entry for entry in subject.entries if entry.event != judged]
+    made_ms = [rules.rule(key).made_ms for key in citing if rules.held(key) not in WITHOUT_CONDUCT]
+    if made_ms:
+        state.conduct[signers[0]].refuted.add(made_ms[0], now)
+    for key in citing:
+        state.reached[f"refuted {'pending' if key in rules.pending else key[2]} rules"] += 1
+        state.reached["refuted rules of a /48"] += key[:2] != name
+        take_back(state, key, now)
     return None
 
 
-def updated_conduct(conduct: int, verdict: str, parameters: dict) -> int:
-    """Returns a producer's conduct score after a verdict."""
-    if verdict == CONFIRMED:
-        return conduct + bp_of(BP_SCALE - conduct, parameters["conduct_gain"])
-    loss = parameters["conduct_loss" if verdict == REFUTED else "conduct_loss_false"]
-    return conduct - bp_of(conduct, loss)
+def take_back(state, key, now: int) -> None:
+    """Ends a rule or pending rule, and removes its offence from the row of its subject."""
+    rule, held = state.rules.rule(key), state.rules.held(key)
+    state.rules.end(key)
+    if (rule.scope, *key[:2]) not in state.subjects:
+        return
+    policy = next((found for found in state.policies.in_force(rule.scope) if found.id == rule.cause.policy), None)
+    with state.edit(rule.scope, key[:2], now, is_change=True) as subject:
+        for (is_own, revision, position, _), counter in subject.counters.items():
+            if policy is None or (is_own, revision) != policy.revision_id():
+                continue
+            counter.counts = []
+            if (policy.clauses[position].name, counter.offences) == (rule.cause.clause, rule.cause.offence):
+                counter.offences, counter.until_ms = counter.offences - 1, now
+        subject.entries = [entry for entry in subject.entries if not state.keys[entry.kid].stolen]
+        if held != HELD_SHADOW:
+            subject.counts_from_ms = now

@@ -1,12 +1,8 @@
-"""Section 7: rules that follow from scores, quarantine of producers, and expiry."""
+"""Sections 7, 11 and 12: the rules of policies with their limits, the quarantine of keys, and expiry."""
 
-from effects import automatic
-from effects.rules import Rule
-from effects.scores import Contribution, Subject
+from effects.rules import HELD_CROWDED, HELD_DOUBTED, HELD_TOO_MANY, Cause, Rule
 
-from .fixture import DAY, HOUR, IP, T0, Fixture, event_id, kid, assert_equal, urn
-
-HALF = HOUR // 2
+from .fixture import DAY, HOUR, IP, T0, Fixture, assert_equal, event_id, kid
 
 
 def report(fixture, *names, about=IP, confidence=9_000) -> None:
@@ -15,142 +11,82 @@ def report(fixture, *names, about=IP, confidence=9_000) -> None:
         fixture.submit(name, about, confidence_bp=confidence)
 
 
-def a_rule_needs_score_and_corroboration():
+def score_without_a_policy_makes_no_rule():
     fixture = Fixture()
+    report(fixture, "a1", "a2")
+    assert_equal((fixture.score(), fixture.automatic()), (9_900, None))
+
+
+def rule_of_the_score_cites_the_entries_and_the_strongest_pays():
+    fixture = Fixture().with_policy()
     report(fixture, "a1")
-    assert_equal((fixture.score(), fixture.automatic()), (9_000, None))
-    report(fixture, "a2", confidence=499)
+    report(fixture, "a2", confidence=400)
     assert_equal(fixture.automatic(), None)
     report(fixture, "a2", confidence=500)
-    # The rule cites each producer's heaviest finding, heaviest first.
-    reason = "score 9050 of 10000, by 2 producers"
-    expected = Rule("acme", "deny", 100, T0, T0 + HOUR, [event_id(1), event_id(3)], reason)
+    cause = Cause(("*", "test"), 1, "first", 1, False, 0, 1, (9_050, 2), False, 2, [kid("a2"), kid("a1")], kid("a1"))
+    expected = Rule("acme", "deny", 100, T0, T0 + HOUR, [event_id(3), event_id(1)], "", cause=cause)
     assert_equal(fixture.automatic(), expected)
-    fixture = Fixture(shared_findings=1)
-    report(fixture, "a1", "a2", confidence=5_000)
-    assert_equal((fixture.score(), fixture.automatic()), (7_500, None))
-    report(fixture, "b1", confidence=2_000)
-    assert_equal((fixture.score(), fixture.automatic().scope), (8_000, "*"))
-
-
-def the_reason_counts_producers_and_tenants():
-    fixture = Fixture(shared_findings=1)
-    report(fixture, "solo")
-    assert_equal(fixture.automatic().reason, "score 9000 of 10000, by 1 producer")
-    report(fixture, "a1", "b1")
-    assert_equal(fixture.automatic().reason, "score 9990 of 10000, by 3 producers of 2 tenants")
-
-
-def subject_kind_determines_the_action():
-    expected = {
-        ("ip", "203.0.113.9"): "deny",
-        ("cidr", "203.0.113.0/24"): "deny",
-        ("host", "a.b"): "quarantine",
-        ("user", "jo"): "quarantine",
-        ("file", "a" * 64): "quarantine",
-        ("producer", "ab" * 32): "quarantine",
-    }
-    for about, action in expected.items():
-        fixture = Fixture()
-        report(fixture, "a1", "a2", about=about)
-        assert_equal((about, fixture.automatic(about).action), (about, action))
 
 
 def protected_subjects_get_no_rule():
-    fixture = Fixture(protected=[("user", "root")])
+    fixture = Fixture(protected=[("user", "root")]).with_policy()
     for about in (("ip", "127.0.0.1"), ("user", "root"), ("validator", "node-1"), ("cidr", "0.0.0.0/0")):
         report(fixture, "a1", "a2", "a3", about=about)
         assert_equal((fixture.score(about), fixture.automatic(about)), (9_990, None))
 
 
-def a_rule_is_renewed_halfway():
-    fixture = Fixture()
-    report(fixture, "a1", "a2")
-    fixture.at(HALF - 1).submit("a1", confidence_bp=9_500)
-    assert_equal((fixture.automatic().made_ms, fixture.automatic().rests_on), (T0, [event_id(1), event_id(2)]))
-    renewed = fixture.at(HALF).automatic()
-    assert_equal((renewed.made_ms, renewed.expires_ms), (T0 + HALF, T0 + HALF + HOUR))
-    assert_equal(renewed.rests_on, [event_id(3), event_id(2)])
-
-
-def a_late_check_keeps_the_rhythm_of_half_the_lifetime():
-    fixture = Fixture(rule_ttl_ms=60_001)
-    report(fixture, "a1", "a2")
-    assert_equal(fixture.at(100_000).automatic().made_ms, T0 + 90_000)
-
-
-def a_wider_scope_makes_the_rule_anew_and_a_narrower_does_not():
-    fixture = Fixture(shared_findings=1)
-    report(fixture, "a1", "a2")
-    fixture.at(1_000)
-    report(fixture, "b1", confidence=500)
-    assert_equal((fixture.automatic().scope, fixture.automatic().made_ms), ("*", T0 + 1_000))
-    fixture.submit("bob", type="Verdict.Refute.v1", resource=urn(3))
-    assert_equal([one.tenant for one in fixture.counting()], ["acme", "acme"])
-    assert_equal((fixture.automatic().scope, fixture.automatic().made_ms), ("*", T0 + 1_000))
-    fixture.at(1_000 + HALF + 1).submit("a1")
-    assert_equal(fixture.automatic().scope, "acme")
-
-
-def renewal_uses_the_current_priority():
-    fixture = Fixture()
-    report(fixture, "a1", "a2")
-    fixture.state.parameters["automatic_priority"] = 7
+def second_offence_lasts_longer_and_has_the_current_priority():
+    fixture = Fixture().with_policy("true")
     fixture.submit("a1")
-    assert_equal(fixture.automatic().priority, 100)
-    fixture.at(HALF + 1).submit("a1")
-    assert_equal(fixture.automatic().priority, 7)
+    fixture.state.parameters["automatic_priority"] = 7
+    fixture.at(HOUR).submit("a1")
+    assert_equal((fixture.automatic().expires_ms, fixture.automatic().priority), (T0 + 5 * HOUR, 7))
 
 
-def between_both_scores_a_rule_goes_on():
-    fixture = Fixture(deny_score=9_990)
-    report(fixture, "a1", "a2", "a3")
-    assert_equal(fixture.score(), 9_990)
-    fixture.at(HALF).submit("a1", confidence_bp=1)
-    assert_equal((fixture.score() < 9_990, fixture.automatic().made_ms), (True, T0 + HALF))
+def doubted_events_count_apart_and_only_propose():
+    fixture = Fixture().with_policy("true", clause={"count": 2, "within": "1m"}, propose_if="producer.name == 'a2'")
+    report(fixture, "a1", "a2", "a2")
+    assert_equal((fixture.automatic(), fixture.pending()), (None, {IP[1]: HELD_DOUBTED}))
+    report(fixture, "a1")
+    assert_equal((fixture.automatic().cause.keys, fixture.pending()), ([kid("a1")], {}))
 
 
-def a_rule_is_lifted_below_the_lift_score_or_without_corroboration():
-    fixture = Fixture()
-    report(fixture, "a1", "a2", confidence=7_000)
-    assert_equal(fixture.automatic() is None, False)
-    fixture.submit("ana", type="Verdict.Refute.v1", resource=urn(1))
-    assert_equal((fixture.score(), fixture.automatic()), (7_000, None))
-    fixture = Fixture(rule_ttl_ms=9 * DAY)
-    report(fixture, "a1", "a2", "a3", confidence=5_000)
-    fixture.at(DAY // 2)
-    fixture.submit("a1", confidence_bp=1)
-    # Each weight decays to 3,750. The score is 1 − 0.625³ = 0.7558, or 1 − 0.625² = 0.6093 with two producers.
-    assert_equal((fixture.score(), fixture.automatic() is None), (7_558, False))
-    fixture.submit("ana", type="Verdict.Refute.v1", resource=urn(3))
-    assert_equal((fixture.score(), fixture.automatic() is None), (6_093, False))
-    fixture.state.parameters["lift_score"] = 6_093
-    fixture.submit("a1", confidence_bp=1)
-    assert_equal(fixture.automatic() is None, False)
-    fixture.state.parameters["lift_score"] = 6_094
-    fixture.submit("a1", confidence_bp=1)
-    assert_equal((len(fixture.counting()), fixture.automatic()), (2, None))
+def each_key_has_a_budget_for_each_family():
+    fixture = Fixture().with_policy("true", max_blocks=1)
+    for name, value in (("a1", "44.0.0.1"), ("a1", "64:ff9b::2c00:2"), ("a1", "2001:db8::1"), ("a2", "44.0.0.3")):
+        fixture.submit(name, ("ip", value))
+    assert_equal((len(fixture.state.rules.active), fixture.pending()), (3, {"64:ff9b::2c00:2": HELD_TOO_MANY}))
 
 
-def a_rule_rests_on_16_events_heaviest_first_then_by_identity():
-    fixture = Fixture()
-    subject = fixture.state.subjects["acme", *IP] = Subject()
-    for number in range(20):
-        producer, weight = bytes([number]) * 32, 5_000 + 100 * (number // 2)
-        # The ids descend, so that ties are not in order of application.
-        for event in (event_id(900 - number), event_id(number)):
-            subject.add(Contribution(event, producer, "acme", False, weight, T0), T0, DAY)
-    automatic.evaluate(fixture.state, "acme", IP, T0)
-    found = fixture.automatic().rests_on
-    expected = [event_id(900 - number) for pair in range(9, 1, -1) for number in (2 * pair + 1, 2 * pair)]
-    assert_equal(found, expected)
+def seventeenth_subject_of_a_site_proposes_its_whole_prefix():
+    fixture = Fixture().with_policy("true")
+    for number in range(17):
+        fixture.submit("a1", ("cidr", f"2001:db8:4:{number}::/64"))
+    assert_equal((len(fixture.state.rules.active), fixture.pending()), (16, {"2001:db8:4::/48": HELD_CROWDED}))
+
+
+def one_payer_gets_three_quarters_of_the_room():
+    fixture = Fixture(rules_max=4).with_policy("true")
+    for number, name in enumerate(["a1"] * 4 + ["a2"] * 2):
+        fixture.submit(name, ("user", str(number)))
+    assert_equal([key[1] for key in fixture.state.rules.active], list("0124"))
+
+
+def only_the_revocation_of_a_stolen_key_takes_its_rules_back():
+    for stolen in (False, True):
+        fixture = Fixture().with_policy()
+        report(fixture, "a1", "a2")
+        fixture.state.end_block(T0)
+        fixture.at(1).state.revoke(kid("a1"), stolen)
+        fixture.state.end_block(fixture.now)
+        assert_equal(fixture.automatic() is None, stolen)
 
 
 def quarantined_producer_has_no_effect():
-    fixture = Fixture()
+    fixture = Fixture().with_policy(action="quarantine")
     accused = ("producer", kid("a3").hex())
     report(fixture, "a1", "a2", about=accused)
-    assert_equal(fixture.automatic(accused).action, "quarantine")
+    assert_equal(fixture.automatic(accused, "quarantine").scope, "acme")
     assert_equal(fixture.state.rules.in_quarantine(kid("a3")), True)
     assert_equal(fixture.submit("a3"), "event.applied")
     assert_equal(fixture.state.subjects.keys(), {("acme", *accused)})
@@ -159,13 +95,6 @@ def quarantined_producer_has_no_effect():
     assert_equal(fixture.submit("a3", ("ip", "x"), type="Rule.Deny.v1"), "event.subject")
     fixture.at(2 * DAY).submit("a3")
     assert_equal(fixture.weights(), [5_000])
-
-
-def a_check_lifts_a_faded_rule_before_the_items_of_its_block():
-    fixture = Fixture(half_life_ms=HALF // 2)
-    report(fixture, "a1", "a2")
-    assert_equal(fixture.at(HALF - 1).automatic() is None, False)
-    assert_equal(fixture.at(HALF).automatic(), None)
 
 
 def rules_expire_oldest_first():
@@ -180,7 +109,7 @@ def rules_expire_oldest_first():
 
 
 def a_rule_above_the_limit_is_left_out_until_there_is_room():
-    fixture = Fixture(rules_max=1)
+    fixture = Fixture(rules_max=1).with_policy()
     jo = ("user", "jo")
     report(fixture, "a1", "a2")
     report(fixture, "a1", "a2", "a3", about=jo)

@@ -1,7 +1,10 @@
 """A test fixture with registered accounts, default events and state queries."""
 
+import json
+
 from effects.keys import Key
 from effects.parameters import DEFAULTS
+from effects.policies import ENABLED, Policy
 from effects.state import Event, State
 
 # A round time, far from zero; block times are given relative to it.
@@ -10,21 +13,21 @@ MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 CHAIN = bytes([6]) * 32
 IP = ("ip", "203.0.113.9")
 
-# Each account is (tenant, denies alone). The tests use `ops` as operator and `ana` as analyst.
+# Each account has its tenant. The tests use `ops` as operator and `ana` as analyst.
 # Only `root` may request the rules of all tenants.
 ACCOUNTS = {
-    "a1": ("acme", False),
-    "a2": ("acme", False),
-    "a3": ("acme", False),
-    "b1": ("bolt", False),
-    "b2": ("bolt", False),
-    "solo": ("acme", True),
-    "ops": ("acme", False),
-    "root": ("acme", False),
-    "ana": ("acme", False),
-    "bob": ("bolt", False),
+    "a1": "acme",
+    "a2": "acme",
+    "a3": "acme",
+    "b1": "bolt",
+    "b2": "bolt",
+    "ops": "acme",
+    "root": "acme",
+    "ana": "acme",
+    "bob": "bolt",
 }
 LISTED = ["*", "Rule.*", "Verdict.*"]
+AGREED = "subject.score >= 8000 && subject.producers >= 2"
 
 
 def assert_equal(found, expected) -> None:
@@ -39,10 +42,9 @@ def kid(name: str) -> bytes:
 
 def key(name: str, **changed) -> Key:
     """Returns an account's key."""
-    tenant, alone = ACCOUNTS[name]
     values = {"types": list(LISTED), "algorithms": [1, 3], "demand": "whole", "standing_bp": 10_000}
-    rights = {"denies_alone": alone, "all_tenants": name == "root", "owner": name}
-    return Key(kid(name), **values | {"tenant": tenant} | rights | changed)
+    rights = {"all_tenants": name == "root", "owner": name}
+    return Key(kid(name), **values | {"tenant": ACCOUNTS[name]} | rights | changed)
 
 
 def event_id(number: int) -> bytes:
@@ -53,6 +55,12 @@ def event_id(number: int) -> bytes:
 def urn(number: int) -> str:
     """Returns the URN by which a verdict names an event."""
     return f"urn:cybermesh:event:{event_id(number).hex()}"
+
+
+def policy_file(condition=AGREED, action="block", clause=None, **fields) -> str:
+    """Returns the file of a policy with one clause. `clause` has further fields of the clause."""
+    first = {"name": "first", "condition": condition, "action": action, "for": ["1h", "4h"]} | (clause or {})
+    return json.dumps({"policy": {"name": "test", "tenant": "*", "rules": [first]} | fields})
 
 
 class Fixture:
@@ -71,6 +79,11 @@ class Fixture:
         self.state.begin_block(self.now)
         return self
 
+    def with_policy(self, *arguments, **fields):
+        """Enables the policy that `policy_file` makes of these arguments."""
+        assert_equal(self.state.set_policy(Policy(policy_file(*arguments, **fields), ENABLED), 0), None)
+        return self
+
     def submit(self, name: str, about=IP, type="Anomaly.Detected.v1", **changed) -> str:
         """Applies an event and returns its outcome. Event ids count from 1 in order of submission."""
         self.submitted += 1
@@ -80,7 +93,7 @@ class Fixture:
         values = {
             "id": event_id(self.submitted),
             "type": type,
-            "tenant": ACCOUNTS[name][0],
+            "tenant": ACCOUNTS[name],
             "producer": kid(name),
             "stream": stream,
             "seq": seq,
@@ -97,17 +110,13 @@ class Fixture:
         }
         return self.state.apply(Event(**values | changed), self.now)
 
-    def scope(self) -> str:
-        """Returns the scope that the queries read: that of a finding of the tenant `acme`."""
-        return self.state.score_scope(key("a1"))
-
     def subject(self, name=IP):
         """Returns the findings about a subject."""
-        return self.state.subjects[self.scope(), *name]
+        return self.state.subjects["acme", *name]
 
     def weights(self, name=IP) -> list:
-        """Returns the initial weights of a subject's contributions."""
-        return [one.weight for one in self.subject(name).contributions]
+        """Returns the initial weights of a subject's entries."""
+        return [one.weight for one in self.subject(name).entries]
 
     def score(self, name=IP) -> int:
         """Returns a subject's current score."""
@@ -115,12 +124,15 @@ class Fixture:
 
     def counting(self, name=IP) -> list:
         """Returns a subject's counting producers."""
-        parameters = self.state.parameters
-        return self.subject(name).counting(self.now, parameters["half_life_ms"], parameters["corroboration_floor"])
+        return self.subject(name).counting(self.now, self.state.parameters)
 
-    def automatic(self, name=IP):
+    def automatic(self, name=IP, action="deny"):
         """Returns a subject's automatic rule, or None."""
-        return self.state.rules.rule_of(self.scope(), name)
+        return self.state.rules.active.get((*name, "policy", "acme", action))
+
+    def pending(self) -> dict:
+        """Returns the reason of each pending rule by the value of its subject."""
+        return {name[1]: pending.held for name, pending in self.state.rules.pending.items()}
 
     def requested(self, scope="acme", action="deny", name=IP):
         """Returns a subject's requested rule, or None."""

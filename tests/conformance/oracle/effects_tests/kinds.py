@@ -63,7 +63,7 @@ def a_key_of_lower_demand_needs_its_ed25519_half_alone():
     fixture = Fixture(keys=[key("a1", demand="ed25519")])
     assert_equal(fixture.submit("a1", algorithms=[1]), "event.applied")
     assert_equal(fixture.submit("a1", algorithms=[3]), "authn.deny.demand_raised")
-    alone = Key(kid("a2"), "acme", ["*"], [1], "whole", 5_000, False, False)
+    alone = Key(kid("a2"), "acme", ["*"], [1], "whole", 5_000, False)
     assert_equal(Fixture(keys=[alone]).submit("a2", algorithms=[1]), "event.applied")
 
 
@@ -86,4 +86,11 @@ def old_event_is_applied_late():
     assert_equal(fixture.submit("a1", created_at_ms=T0 - 5 * MINUTE), "event.applied")
     assert_equal(fixture.submit("a1", created_at_ms=T0 - 5 * MINUTE - 1), "event.applied_late")
     assert_equal(fixture.submit("a1", ("ip", "x"), created_at_ms=T0 - HOUR), "event.subject")
-    assert_equal(fixture.submit("ops", type="Verdict.Confirm.v1", created_at_ms=0), "verdict.resource")
+    assert_equal(fixture.submit("ops", type="Verdict.Confirm.v1", created_at_ms=0), "command.expired")
+
+
+def command_expires_after_the_maximum_age_or_an_hour():
+    for max_age_ms, oldest in ((MINUTE, T0 - MINUTE), (2 * HOUR, T0 - HOUR)):
+        fixture = Fixture(max_age_ms=max_age_ms)
+        assert_equal(fixture.submit("ops", type="Rule.Deny.v1", created_at_ms=oldest), "rule.request")
+        assert_equal(fixture.submit("ops", type="Rule.Deny.v1", created_at_ms=oldest - 1), "command.expired")

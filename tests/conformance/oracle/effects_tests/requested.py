@@ -116,7 +116,6 @@ def another_scope_requires_all_tenants():
     fixture = Fixture()
     for scope in ("*", "bolt"):
         assert_equal(request_rule(fixture, "ops", scope=scope), "rule.scope")
-        assert_equal(request_rule(fixture, "solo", scope=scope), "rule.scope")
         assert_equal(request_rule(fixture, "root", scope=scope), "event.applied")
         assert_equal(lift(fixture, "ops", 1, scope=scope), "rule.scope")
         assert_equal(lift(fixture, "root", 1, scope=scope), "event.applied")
@@ -155,18 +154,18 @@ def rejections_come_in_order():
     assert_equal(lift(fixture, "ops", 1, about=("validator", "x")), "rule.subject")
 
 
-def a_lift_ends_the_automatic_rule_and_its_weights():
-    fixture = Fixture()
+def a_lift_ends_the_automatic_rule_and_its_entries():
+    fixture = Fixture().with_policy()
     fixture.submit("a1", confidence_bp=9_000)
     fixture.submit("a2", confidence_bp=9_000)
     assert_equal(fixture.automatic() is None, False)
     assert_equal(lift(fixture, "ops", 1), "event.applied")
-    assert_equal((fixture.automatic(), fixture.weights()), (None, [0, 0]))
+    assert_equal((fixture.automatic(), fixture.weights()), (None, []))
 
 
 def a_full_scope_takes_only_replacements():
-    fixture = Fixture(rules_max=1)
-    fixture.submit("solo", confidence_bp=9_000)
+    fixture = Fixture(rules_max=1).with_policy("true")
+    fixture.submit("a1")
     assert_equal([request_rule(fixture, name) for name in ("ops", "ops", "bob")], ["event.applied"] * 3)
     assert_equal(request_rule(fixture, "ops", "Allow"), "rule.full")
     assert_equal(request_rule(fixture, "ops", "Deny", ("ip", "::1")), "rule.protected")

@@ -11,7 +11,7 @@ from effects.requests import MEDIA_TYPE, RULE_REQUEST
 from effects.state import State
 from effects.tree import Tree
 
-from .fixture import CHAIN, HOUR, LISTED, ACCOUNTS, T0, event_id, kid, urn
+from .fixture import CHAIN, HOUR, LISTED, ACCOUNTS, T0, event_id, kid, policy_file, urn
 
 OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
@@ -22,9 +22,8 @@ ATTRIBUTES |= dict(size=99, signed_size=199)
 
 def key_row(name: str, **changed) -> dict:
     """A key as a trace writes it."""
-    tenant, alone = ACCOUNTS[name]
-    row = {"kid": kid(name).hex(), "tenant": tenant, "types": LISTED, "algorithms": [1, 3]}
-    rest = {"demand": "whole", "standing_bp": 10_000, "denies_alone": alone, "all_tenants": False, "owner": name}
+    row = {"kid": kid(name).hex(), "tenant": ACCOUNTS[name], "types": LISTED, "algorithms": [1, 3]}
+    rest = {"demand": "whole", "standing_bp": 10_000, "all_tenants": False, "owner": name}
     return row | rest | {"groups": []} | changed
 
 
@@ -34,7 +33,7 @@ def genesis() -> dict:
     protected = [{"kind": "user", "value": "root"}]
     principals = [{"name": "cert:client", "grants": [GRANT], "api_keys": []}]
     content = {"protected": protected, "keys": keys, "principals": principals, "parameters": dict(DEFAULTS)}
-    content |= {"chain": CHAIN.hex(), "policies": [], "protocol": 17, "validators": []}
+    content |= {"chain": CHAIN.hex(), "policies": [policy_file()], "protocol": 17, "validators": []}
     tree = tree_line(Tree(), exact_rows(State(*trace.read_genesis(content))), 0)
     return {"genesis": {"network": "lab", "tree": tree} | content}
 
@@ -52,7 +51,7 @@ def item(number: int, name: str, outcome="event.applied", **changed) -> dict:
     row = {
         "id": event_id(number).hex(),
         "type": "Anomaly.Detected.v1",
-        "tenant": ACCOUNTS[name][0],
+        "tenant": ACCOUNTS[name],
         "producer": kid(name).hex(),
         "stream": 0,
         "seq": number,
@@ -85,9 +84,9 @@ def asked(number: int, **changed) -> dict:
 
 def items() -> list:
     """The items of three blocks, with every table and every governance action in them."""
-    verdict = {"type": "Verdict.Refute.v1", "resource": urn(1)}
+    verdict = {"type": "Verdict.Refute.v1", "resource": urn(1), "created_at_ms": T0 + 2_000}
     own = {"kid": kid("b2").hex()}
-    amended = {"types": ["*"], "demand": "ed25519", "standing_bp": 2_500, "denies_alone": False, "all_tenants": True}
+    amended = {"types": ["*"], "demand": "ed25519", "standing_bp": 2_500, "all_tenants": True}
     role = {"name": "hunter", "revision": 0, "permissions": 3, "inherits": ["viewer"]}
     principal = {"name": "key:ci", "revision": 0, "grants": [GRANT], "api_keys": ["ab" * 32], "suspended": True}
     unregistered = item(7, "a1", "authn.deny.revoked", producer=OTHER_KID.hex())
@@ -99,10 +98,10 @@ def items() -> list:
         item(8, "b2", algorithms=[1]),
         govern("revoke_key", "governance.key_unknown", **own),
         item(9, "b2", algorithms=[1]),
-        govern("revoke_key", **own),
+        govern("revoke_key", **own, stolen=True),
         item(10, "b2", "authn.deny.revoked"),
-        govern("change_parameters", parameters={"max_age_ms": 1_000, "conduct_loss": 1_000}),
-        item(11, "ana", "event.applied_late", **verdict),
+        govern("change_parameters", parameters={"max_age_ms": 1_000, "weight_floor": 1_000}),
+        item(11, "ana", **verdict),
         item(12, "a2", "event.applied_late"),
         govern("set_rights", roles=[role], principals=[principal]),
         govern("set_rights", "governance.stale_revision", roles=[role], principals=[]),
@@ -122,28 +121,22 @@ def sample_trace(blocks=None) -> list:
         for index, one in enumerate(content):
             comparison.item(f"block {height}, item {index}", one, now)
         comparison.state.end_block(now)
-        after = changed_rows(comparison.state, before, now)
+        after = changed_rows(comparison.state, before)
         comparison.tree.begin_block([bytes.fromhex(one["signed"]) for one in content])
         writes = dict.fromkeys(comparison.tree.rows(SPACES)) | exact_rows(comparison.state)
-        tree = tree_line(comparison.tree, writes | {b"\x0aacme\0score": None if height == 3 else bytes([height])}, 2)
+        tree = tree_line(comparison.tree, writes | {b"\x08acme\0stream": None if height == 3 else bytes([height])}, 2)
         lines.append({"block": {"height": height, "now_ms": now, "items": content, "after": after, "tree": tree}})
     return lines
 
 
-def changed_rows(state, before, now: int) -> dict:
+def changed_rows(state, before) -> dict:
     """Returns the rows that differ from `before`."""
-    tables = {"subjects": [], "rules": [], "conduct": [], "streams": [], "roles": [], "principals": []}
+    tables = {"streams": [], "roles": [], "principals": []}
     snapshot = rows.snapshot(state)
     for name, key in sorted(before.keys() | snapshot.keys(), key=repr):
         if before.get((name, key), rows.fresh(name)) == snapshot.get((name, key), rows.fresh(name)):
             continue
-        if name == "subjects":
-            row = dict(zip(("scope", "kind", "value"), key)) | rows.subject_row(state, key, now)
-        elif name == "rules":
-            row = dict(zip(("kind", "value", "origin", "scope", "action"), key)) | rows.rule_row(state, key)
-        elif name == "conduct":
-            row = {"kid": key.hex()} | rows.conduct_row(state, key)
-        elif name == "roles":
+        if name == "roles":
             row = {"name": key} | rows.role_row(state, key)
         elif name == "principals":
             row = {"name": key} | rows.principal_row(state, key)

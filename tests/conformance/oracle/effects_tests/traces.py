@@ -6,7 +6,9 @@ import json
 
 from effects.compare import compare
 from effects.errors import Disagreement, TraceError
-from effects.trace import RIGHTS_ACTIONS, TABLES
+from effects.exact import BUDGETS, CONDUCT, COUNTS, DUE, MARKERS, RULES, SUBJECTS
+from effects.trace import RIGHTS_ACTIONS, TABLES, read_writes
+from effects.tree import Tree
 
 from .fixture import kid, assert_equal
 from .sample_trace import govern, sample_trace
@@ -24,9 +26,9 @@ def result_of(lines) -> str:
 
 
 def correct_trace_agrees():
-    outcomes = "2 authn.deny.revoked, 8 event.applied, 3 event.applied_late"
-    outcomes += ", 2 governance.applied, 1 governance.stale_revision; paths: 2 renewals"
-    rows = "1 conduct, 1 gap, 2 principals, 1 roles, 6 rules, 9 streams, 5 subjects"
+    outcomes = "2 authn.deny.revoked, 9 event.applied, 2 event.applied_late"
+    outcomes += ", 2 governance.applied, 1 governance.stale_revision; paths: 1 refuted policy rules, 1 reviewed as stolen, 2 rules of policies, 1 second keys of an owner"
+    rows = "1 gap, 2 principals, 1 roles, 9 streams"
     assert_equal(result_of(sample_trace()), f"agree: 13 events, 3 blocks; rows: {rows}; outcomes: {outcomes}")
 
 
@@ -43,10 +45,7 @@ def every_changed_value_is_compared():
             found = result_of(changed)
             assert not found.startswith("agree"), f"block {block}, {path}: {found}"
             columns |= {part for part in path if isinstance(part, str)}
-    wanted = {"score", "points", "weight", "verdict", "residue", "folded", "expires_ms", "rests_on", "reason"}
-    wanted |= {"holds", "evicted", "height", "due_ms"}
-    assert_equal(wanted - columns, set())
-    assert_equal({"bp", "quarantined", "low", "used", "bitmap", "first", "last"} - columns, set())
+    assert_equal({"evicted", "due_ms", "rule_changes", "low", "used", "bitmap", "first", "last"} - columns, set())
     rights = {"revision", "permissions", "layer", "device", "api_keys", "issued_after_ms", "rights_revision"}
     assert_equal((rights | {"inherits", "suspended"}) - columns, set())
 
@@ -70,9 +69,7 @@ def paths(plain, path=()):
     """Yields the path to each compared scalar of a structure."""
     if isinstance(plain, dict) and plain:
         for name, part in plain.items():
-            # The key of a score's rule has no action.
-            if plain.get("origin") != "score" or name != "action":
-                yield from paths(part, (*path, name))
+            yield from paths(part, (*path, name))
     elif isinstance(plain, list) and plain:
         for index, part in enumerate(plain):
             yield from paths(part, (*path, index))
@@ -102,17 +99,17 @@ def every_row_is_needed():
                 found = result_of(changed)
                 assert found.startswith(f"disagree: block {block}, after, "), f"{table} {index}: {found}"
                 dropped += 1
-    assert dropped >= 23, dropped
+    assert dropped >= 13, dropped
 
 
 def a_row_of_something_unchanged_has_to_be_right_too():
     lines = sample_trace()
-    row = {"kid": kid("ops").hex(), "bp": 10_000, "quarantined": False}
-    lines[1]["block"]["after"]["conduct"].append(row)
+    row = {"kid": kid("ops").hex(), "stream": 7, "low": 1, "used": []}
+    lines[1]["block"]["after"]["streams"].append(row)
     assert_equal(result_of(lines)[:5], "agree")
-    row["bp"] = 9_999
+    row["low"] = 2
     found = result_of(lines)
-    expected = f"disagree: block 1, after, conduct {kid('ops').hex()}, bp: the reference expects 10000"
+    expected = f"disagree: block 1, after, streams {kid('ops').hex()} 7, low: the reference expects 1"
     assert_equal(found.startswith(expected), True)
 
 
@@ -131,32 +128,39 @@ def every_outcome_is_compared():
 
 
 def a_row_has_every_column_and_may_have_more():
-    for table, column in (("subjects", "score"), ("streams", "low"), ("rules", "rule")):
+    for table, column in (("streams", "low"), ("streams", "used")):
         lines = sample_trace()
         del lines[1]["block"]["after"][table][0][column]
         assert_equal((table, result_of(lines)[:10]), (table, "unreadable"))
     lines = sample_trace()
-    for row in lines[1]["block"]["after"]["rules"]:
-        row["rule"] |= {"by": None}
+    for row in lines[1]["block"]["after"]["streams"]:
+        row |= {"top": None}
     assert_equal(result_of(lines)[:5], "agree")
     lines[1]["block"]["after"]["nonsense"] = []
     assert_equal(result_of(lines)[:10], "unreadable")
 
 
-def a_missing_rule_is_not_a_rule():
-    lines = sample_trace()
-    lines[1]["block"]["after"]["rules"][-1]["rule"] = None
-    found = result_of(lines)
-    assert_equal(found.startswith("disagree: block 1, after, rules ip 203.0.113.9 score acme , rule: the"), True)
+def missing_or_changed_row_disagrees_even_with_a_matching_root():
+    for space in (SUBJECTS, CONDUCT, RULES, DUE, COUNTS, MARKERS, BUDGETS):
+        for value in (None, "80"):
+            lines, tree = sample_trace(), Tree()
+            block = lines[1]["block"]
+            write = next(write for write in block["tree"]["writes"] if write["key"].startswith(f"{space:02x}"))
+            write["value"] = value
+            tree.write(read_writes(lines[0]["genesis"]["tree"]))
+            tree.begin_block([bytes.fromhex(item["signed"]) for item in block["items"]])
+            tree.write(read_writes(block["tree"]))
+            block["tree"]["root"] = tree.root().hex()
+            assert_equal(result_of(lines).split(": ")[:2], ["disagree", f"block 1, row {write['key']}"])
 
 
 def equal_values_of_different_types_disagree():
     lines = sample_trace()
-    lines[1]["block"]["after"]["subjects"][0]["folded"] = 0
+    lines[1]["block"]["after"]["evicted"] = False
     assert_equal(result_of(lines)[:8], "disagree")
     lines = sample_trace()
-    row = {"kid": kid("ops").hex(), "bp": 10_000.0, "quarantined": False}
-    lines[1]["block"]["after"]["conduct"].append(row)
+    row = {"kid": kid("ops").hex(), "stream": 7, "low": 1.0, "used": []}
+    lines[1]["block"]["after"]["streams"].append(row)
     assert_equal(result_of(lines)[:8], "disagree")
 
 
@@ -182,7 +186,7 @@ def a_key_of_all_tenants_is_refused():
 
 
 def invalid_parameters_are_refused():
-    for name, value in (("corroboration", 2), ("gap_ms", 59_999), ("ahead_ms", 3_600_001), ("nonsense", 1)):
+    for name, value in (("weight_floor", 0), ("gap_ms", 59_999), ("ahead_ms", 3_600_001), ("nonsense", 1)):
         lines = sample_trace()
         lines[0]["genesis"]["parameters"][name] = value
         assert_equal((name, result_of(lines)[:10]), (name, "unreadable"))

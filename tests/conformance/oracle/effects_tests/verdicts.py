@@ -1,15 +1,13 @@
 """Section 6: verdicts, their rejections in order, and conduct."""
 
-from effects.verdicts import updated_conduct
+from effects.verdicts import CONFIRM, FALSE_POSITIVE, REFUTE
 
-from .fixture import DAY, IP, T0, Fixture, kid, assert_equal, urn
-
-CONFIRM, REFUTE, FALSE = "Verdict.Confirm.v1", "Verdict.Refute.v1", "Verdict.FalsePositive.v1"
+from .fixture import DAY, HOUR, MINUTE, T0, Fixture, assert_equal, kid, urn
 
 
-def apply_verdict(fixture, name, verdict, about, **changed) -> str:
+def apply_verdict(fixture, name, verdict, number, **changed) -> str:
     """A verdict about the event with this number."""
-    return fixture.submit(name, type=verdict, resource=urn(about), **changed)
+    return fixture.submit(name, type=verdict, resource=urn(number), **changed)
 
 
 def the_resource_names_an_event():
@@ -19,81 +17,51 @@ def the_resource_names_an_event():
     bad = ("", good.upper(), good[:-1], good + "0", good + "\n", good.replace("event", "item"))
     for resource in (*bad, good[:-1] + "A"):
         assert_equal(fixture.submit("ana", type=CONFIRM, resource=resource), "verdict.resource")
-    assert_equal(fixture.submit("ana", type=CONFIRM, resource=good), "event.applied")
+    assert_equal(fixture.submit("ana", type=CONFIRM, resource=good), "verdict.recorded")
 
 
-def only_a_contribution_of_this_subject_can_be_judged():
+def verdict_about_an_event_that_its_subject_does_not_cite_is_only_recorded():
     fixture = Fixture()
     fixture.submit("a1")
-    fixture.submit("a1", ("ip", "203.0.113.10"), confidence_bp=0)
-    assert_equal(apply_verdict(fixture, "ana", CONFIRM, 77), "verdict.unknown")
-    assert_equal(fixture.submit("ana", ("ip", "203.0.113.10"), type=CONFIRM, resource=urn(1)), "verdict.unknown")
-    assert_equal(fixture.submit("ana", ("ip", "203.0.113.10"), type=CONFIRM, resource=urn(2)), "verdict.unknown")
-    assert_equal(fixture.submit("ana", ("host", "203.0.113.9."), type=CONFIRM, resource=urn(1)), "event.applied")
+    assert_equal(apply_verdict(fixture, "ana", REFUTE, 77), "verdict.recorded")
+    assert_equal(apply_verdict(fixture, "ana", REFUTE, 1, about=("ip", "203.0.113.10")), "verdict.recorded")
+    assert_equal(apply_verdict(fixture, "ana", REFUTE, 1, about=("host", "203.0.113.9.")), "event.applied")
+    assert_equal(apply_verdict(fixture, "ana", REFUTE, 1), "verdict.recorded")
 
 
-def verdict_on_a_folded_finding_is_too_old():
+def verdict_on_own_finding_is_rejected():
     fixture = Fixture()
-    for _ in range(65):
-        fixture.submit("a1")
-    assert_equal(apply_verdict(fixture, "ana", REFUTE, 1), "verdict.too_old")
-    assert_equal(apply_verdict(fixture, "ana", REFUTE, 999), "verdict.too_old")
-    assert_equal(apply_verdict(fixture, "ana", REFUTE, 2), "event.applied")
-
-
-def verdict_on_own_or_foreign_finding_is_rejected():
-    fixture = Fixture(shared_findings=1)
     fixture.submit("ana")
-    fixture.submit("b1")
     assert_equal(apply_verdict(fixture, "ana", CONFIRM, 1), "verdict.own")
-    assert_equal(apply_verdict(fixture, "ana", CONFIRM, 2), "verdict.tenant")
-    assert_equal(apply_verdict(fixture, "bob", CONFIRM, 2), "event.applied")
-    assert_equal(apply_verdict(fixture, "bob", CONFIRM, 2), "verdict.repeated")
-    assert_equal(apply_verdict(fixture, "bob", REFUTE, 1), "verdict.tenant")
 
 
-def only_the_current_verdict_counts_as_repeated():
-    fixture = Fixture()
+def refutation_takes_back_the_entry_the_rule_and_the_offence():
+    for verdict in (REFUTE, FALSE_POSITIVE):
+        fixture = Fixture().with_policy("true")
+        fixture.submit("a1")
+        apply_verdict(fixture.at(5), "ana", verdict, 1)
+        fixture.submit("a1", created_at_ms=T0 + 4)
+        assert_equal((fixture.automatic(), fixture.weights()), (None, []))
+        fixture.submit("a1")
+        assert_equal(fixture.automatic().expires_ms, T0 + 5 + HOUR)
+
+
+def tenth_refuted_rule_lowers_the_conduct_for_a_week_but_no_existing_weight():
+    fixture = Fixture().with_policy("true")
+    conduct = fixture.state.conduct[kid("a1")]
+    for number in range(1, 41):
+        fixture.submit("a1", ("user", str(number)))
+    for number in range(1, 11):
+        assert_equal(conduct.bp(T0), 10_000)
+        apply_verdict(fixture, "ana", REFUTE, number, about=("user", str(number)))
+    assert_equal([conduct.bp(T0 + days * DAY) for days in (0, 7, 8)], [7_500, 7_500, 10_000])
     fixture.submit("a1")
-    for verdict in (REFUTE, FALSE, REFUTE, CONFIRM, FALSE):
-        assert_equal(apply_verdict(fixture, "ana", verdict, 1), "event.applied")
-        assert_equal(apply_verdict(fixture, "ops", verdict, 1), "verdict.repeated")
+    assert_equal(fixture.weights(("user", "40")) + fixture.weights(), [5_000, 3_750])
 
 
-def conduct_changes_proportionally():
-    parameters = {"conduct_gain": 500, "conduct_loss": 333, "conduct_loss_false": 2_000}
-    # 10,000 × 333 / 10,000; 6,667 × 500 / 10,000 = 333.35; 9,001 × 2,000 / 10,000 = 1,800.2.
-    assert_equal(updated_conduct(10_000, "refuted", parameters), 9_667)
-    assert_equal(updated_conduct(3_333, "confirmed", parameters), 3_666)
-    assert_equal(updated_conduct(9_001, "false_positive", parameters), 7_201)
-    assert_equal(updated_conduct(10_000, "confirmed", parameters), 10_000)
-
-
-def verdicts_change_conduct_but_not_existing_weights():
+def later_verdict_overtakes_those_about_its_event_until_its_marker_expires():
     fixture = Fixture()
-    fixture.submit("a1")
-    apply_verdict(fixture, "ana", REFUTE, 1)
-    assert_equal((fixture.state.conduct[kid("a1")], fixture.score()), (9_500, 0))
-    apply_verdict(fixture, "ana", CONFIRM, 1)
-    assert_equal((fixture.state.conduct[kid("a1")], fixture.score(), fixture.weights()), (9_525, 5_000, [5_000]))
-    apply_verdict(fixture, "ana", FALSE, 1)
-    assert_equal((fixture.state.conduct[kid("a1")], fixture.score()), (7_620, 0))
-    fixture.submit("a1")
-    assert_equal(fixture.weights(), [5_000, 3_810])
-
-
-def a_verdict_can_make_a_rule_and_lift_it():
-    fixture = Fixture()
-    fixture.submit("a1", confidence_bp=9_000)
-    assert_equal(fixture.automatic(), None)
-    apply_verdict(fixture, "ana", CONFIRM, 1)
-    assert_equal((fixture.automatic().action, fixture.automatic().scope), ("deny", "acme"))
-    apply_verdict(fixture, "ana", REFUTE, 1)
-    assert_equal(fixture.automatic(), None)
-
-
-def a_late_verdict_is_applied():
-    fixture = Fixture()
-    fixture.submit("a1")
-    assert_equal(fixture.at(DAY).submit("ana", type=CONFIRM, resource=urn(1), created_at_ms=T0), "event.applied_late")
-    assert_equal(fixture.subject(IP).contributions[0].verdict, "confirmed")
+    apply_verdict(fixture, "ana", CONFIRM, 77, seq=9)
+    assert_equal(apply_verdict(fixture, "ana", REFUTE, 78, seq=1), "verdict.recorded")
+    assert_equal(apply_verdict(fixture.at(121 * MINUTE - 1), "ana", REFUTE, 77), "command.overtaken")
+    assert_equal(apply_verdict(fixture.at(121 * MINUTE), "ana", REFUTE, 77), "verdict.recorded")

@@ -5,9 +5,6 @@
 //! links, raises an alarm and names the remedy. After the runbook's commands, the same chain certifies again, and has
 //! every event exactly once.
 
-use std::fs::{self, File};
-use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use cybermesh::produce::Producer;
@@ -44,7 +41,11 @@ pub async fn run(
 ) -> Result<Vec<(&'static str, String)>, TestError> {
     let folder = TempDir::new()?;
     let good = Release::of(&plan.program, PROTOCOL_VERSION);
-    let bad = patched(&good, &folder.path().join("bad"), difference)?;
+    let texts = match difference {
+        Difference::Common => ("cybermesh/secret/v1", "cybermesh/secret/v0"),
+        Difference::Rare => ("change_parameters", "change_parameterz"),
+    };
+    let bad = good.patched(&folder.path().join("bad"), texts)?;
     let plan = runbook::with_releases(&Plan { producers: 2, ..plan.clone() }, folder.path())?;
     TestCluster::run(&plan, async |cluster| {
         let mut producers = cluster.producers()?;
@@ -92,22 +93,6 @@ pub async fn run(
     .await
 }
 
-fn patched(good: &Release, copy: &Path, difference: Difference) -> Result<Release, TestError> {
-    let (old, new) = match difference {
-        Difference::Common => ("cybermesh/secret/v1", "cybermesh/secret/v0"),
-        Difference::Rare => ("change_parameters", "change_parameterz"),
-    };
-    let mut sed = Command::new("sed");
-    sed.env("LC_ALL", "C").arg(format!("s,{old},{new},g")).arg(&good.program);
-    let is_written = sed.stdout(File::create(copy)?).status()?.success();
-    // An open file cannot be executed.
-    drop(sed);
-    let is_equal = Command::new("cmp").arg("-s").args([copy, &good.program]).status()?.success();
-    ensure(is_written && !is_equal, || format!("the text {old} cannot be replaced in the program"))?;
-    fs::set_permissions(copy, fs::metadata(&good.program)?.permissions())?;
-    Ok(Release::of(copy, PROTOCOL_VERSION))
-}
-
 fn start_load(cluster: &TestCluster, producer: Option<Producer>) -> Result<Load, TestError> {
     let producer = producer.ok_or_else(|| std::io::Error::other("too few producers"))?;
     Ok(Load::paced_of(cluster, producer, PACE, u64::MAX, finding))
@@ -148,7 +133,7 @@ async fn change_parameters(cluster: &TestCluster) -> Result<(), TestError> {
     let chain = cluster.local.chain;
     let terms = format!("--reason rare --until-height 100000 --genesis {chain} --out rare.gov");
     for line in [
-        &format!("cybermesh gov propose change-parameters deny_score=9000 {terms}"),
+        &format!("cybermesh gov propose change-parameters rules_max=9000 {terms}"),
         "cybermesh gov sign rare.gov --key admin-1.key",
         "cybermesh gov sign rare.gov --key admin-2.key",
     ] {

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use cybermesh_keys::Fast;
 use cybermesh_model::rows::{Space, decode, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::score::SubjectRow;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, ItemId};
@@ -101,19 +101,20 @@ async fn recover(cluster: &mut TestCluster, snapshot: &str) -> Result<Height, Te
     Ok(height)
 }
 
-/// Compares the contributions in the proven state with the applied events, and returns their number.
+/// Compares the entries in the proven state with the applied events, and returns their number. Each event has a
+/// subject of its own.
 async fn check_effects(cluster: &TestCluster, outcomes: &BTreeMap<ItemId, Code>) -> Result<usize, TestError> {
     let mut client = cluster.client().await?;
-    let scores = client.subtree(&keys::subtree(Space::Subjects, TENANT), 0).await?;
+    let subjects = client.subtree(&keys::subtree(Space::Subjects, TENANT), 0).await?;
     let mut found = Vec::new();
-    for (key, value) in &scores.rows {
-        let score: ScoreRow = decode(key, value).map_err(std::io::Error::other)?;
-        found.extend(score.contributions.iter().map(|one| one.event));
+    for (key, value) in &subjects.rows {
+        let row: SubjectRow = decode(key, value).map_err(std::io::Error::other)?;
+        found.extend(row.entries.iter().map(|entry| entry.event));
     }
     found.sort();
     let applied: Vec<_> = outcomes.iter().filter(|(_, code)| is_applied(**code)).map(|(id, _)| *id).collect();
     ensure(found == applied, || {
-        format!("the {} contributions in the state are not the {} applied events", found.len(), applied.len())
+        format!("the {} entries in the state are not the {} applied events", found.len(), applied.len())
     })?;
     Ok(found.len())
 }

@@ -1,6 +1,7 @@
 //! The scenarios, which `tests/main.rs` registers as tests. Each `run` function starts its own cluster.
 
 pub mod alerts;
+pub mod all_halt;
 pub mod bad_build;
 pub mod bridge_setups;
 pub mod broker_outage;

@@ -9,10 +9,10 @@ use std::fs::{self, File};
 
 use cybermesh::produce::Producer;
 use cybermesh_client::{HeightSource, Source as _, read_row};
-use cybermesh_model::rows::{Held, Proposal, Space, keys};
+use cybermesh_model::rows::{Held, PendingRule, Space, keys};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::message::pb::event::v1::{Event, Label};
 use cybermesh_proto::{Height, ItemId};
 use cybermesh_server::home::ProducerPlan;
@@ -24,11 +24,12 @@ use tokio::process::{Child, Command};
 use crate::cluster::TENANT;
 use crate::error::ensure;
 use crate::load::finding;
-use crate::operator::{cli, path, run_cli};
+use crate::operator::{administer, cli, path, run_cli};
 use crate::producers::is_applied;
 use crate::{Plan, TestCluster, TestError};
 
 const SSH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/ssh.yaml");
+const FATAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/fatal.yaml");
 const MINUTE_MS: u64 = 60_000;
 /// A rule that the scenario outlasts stands for 8 s, in which even a busy machine decides its last event.
 const BRIEF_MS: u64 = 8000;
@@ -49,13 +50,14 @@ pub async fn run(plan: &Plan) -> Result<String, TestError> {
         let detector = cluster.producers()?.into_iter().next().ok_or_else(|| violation("no detector"))?;
         let mut site = Site { cluster, detector };
         let _agent = site.start_agent().await?;
-        site.administer(&["policy", "add", SSH]).await?;
+        administer(site.cluster, &["policy", "add", SSH]).await?;
+        administer(site.cluster, &["policy", "add", FATAL]).await?;
         let brief = site.policy("ftp", "count: 20, within: 1m, action: block, for: [8s, 9s, 1d]")?;
         let shadow = site.policy("smtp", "action: block, for: 1h")?;
         let proposing = site.policy("imap", "action: propose, for: 1h")?;
-        site.administer(&["policy", "add", &brief]).await?;
-        site.administer(&["policy", "add", &shadow, "--shadow"]).await?;
-        site.administer(&["policy", "add", &proposing]).await?;
+        administer(site.cluster, &["policy", "add", &brief]).await?;
+        administer(site.cluster, &["policy", "add", &shadow, "--shadow"]).await?;
+        administer(site.cluster, &["policy", "add", &proposing]).await?;
         blocks_at_the_twentieth_event(&mut site).await?;
         escalates(&mut site).await?;
         replay_gives_the_real_rules(&mut site).await?;
@@ -77,14 +79,14 @@ async fn blocks_at_the_twentieth_event(site: &mut Site<'_>) -> Result<(), TestEr
     ensure(blocks.len() == 1, || format!("the agent blocks more than mallory: {blocks:?}"))?;
     let mut held = Vec::new();
     for (_, value) in
-        site.cluster.client().await?.subtree(&keys::subtree(Space::Proposals, TENANT), 0).await?.rows
+        site.cluster.client().await?.subtree(&keys::subtree(Space::Pending, TENANT), 0).await?.rows
     {
-        let proposal: Proposal = read_row(&value).map_err(violation)?;
-        held.push((proposal.held, proposal.rule.subject.value.to_string()));
+        let pending: PendingRule = read_row(&value).map_err(violation)?;
+        held.push((pending.held, pending.rule.subject.value.to_string()));
     }
     held.sort();
     let expected = [(Held::Policy, "203.0.113.143".to_owned()), (Held::Shadow, "203.0.113.25".to_owned())];
-    ensure(held == expected, || format!("the proposals are {held:?}"))?;
+    ensure(held == expected, || format!("the pending rules are {held:?}"))?;
     site.fail_logins(1, "ssh", "203.0.113.7", first_ms + 1).await?;
     site.await_block("203.0.113.7", first_ms + 1 + 10 * MINUTE_MS).await.map(drop)
 }
@@ -110,7 +112,10 @@ async fn replay_gives_the_real_rules(site: &mut Site<'_>) -> Result<(), TestErro
     site.operate(&["rule", "deny", "198.18.0.99", "--reason", "by hand"]).await?;
     let answer = site.whatif(&[SSH, "--from-height", "1"]).await?;
     let real = site.real_rules(answer["to"].as_u64().unwrap_or_default()).await?;
-    for origin in ["score", "policy", "requested"] {
+    ensure(real.iter().any(|rule| rule["cause"]["policy"] == "*/fatal"), || {
+        "no rule rests on a score".into()
+    })?;
+    for origin in ["policy", "requested"] {
         ensure(real.iter().any(|rule| rule["origin"] == origin), || {
             format!("no rule has the origin {origin}")
         })?;
@@ -136,8 +141,11 @@ async fn replay_warns_of_a_false_positive(site: &mut Site<'_>) -> Result<String,
     let summary = "+3 blocks, −0 blocks; 1 new block hits a judged false positive";
     ensure(text.lines().last() == Some(summary) && text.contains("ip 198.18.0.3"), || text.clone())?;
     let (folder, token) = (path(site.cluster, "soc"), path(site.cluster, "soc/client.token"));
-    site.administer(&["auth", "register", "soc", "--role", "auditor", "--tenant", TENANT, "--out", &folder])
-        .await?;
+    administer(
+        site.cluster,
+        &["auth", "register", "soc", "--role", "auditor", "--tenant", TENANT, "--out", &folder],
+    )
+    .await?;
     let mut refusal = String::new();
     let is_refused = async |cluster: &TestCluster| {
         let done = cli(cluster, &["policy", "whatif", &candidate, "--token-file", &token]).await;
@@ -155,13 +163,6 @@ fn violation(cause: impl Display) -> TestError {
 }
 
 impl Site<'_> {
-    /// Runs a command that two administrators sign.
-    async fn administer(&self, words: &[&str]) -> Result<(), TestError> {
-        let keys = self.cluster.local.administrators.iter().take(2).filter_map(|key| key.to_str());
-        let words = Vec::from_iter(words.iter().copied().chain(keys.flat_map(|key| ["--key", key])));
-        run_cli(self.cluster, &words).await.map(drop)
-    }
-
     async fn operate(&self, words: &[&str]) -> Result<(), TestError> {
         let key = self.cluster.local.producers.last().and_then(|key| key.to_str()).unwrap_or_default();
         run_cli(self.cluster, &[words, &["--key", key]].concat()).await.map(drop)
@@ -176,28 +177,21 @@ impl Site<'_> {
     /// Writes a policy about the failed logins of one service, and returns its file.
     fn policy(&self, service: &str, fields: &str) -> Result<String, TestError> {
         let file = path(self.cluster, &format!("{service}.yaml"));
-        let rule = format!(r#"{{name: logins, condition: 'event.labels.service == "{service}"', {fields}}}"#);
+        let clause =
+            format!(r#"{{name: logins, condition: 'event.labels.service == "{service}"', {fields}}}"#);
         fs::write(
             &file,
-            format!("policy: {{name: {service}, version: 1.0.0, tenant: {TENANT}, rules: [{rule}]}}\n"),
+            format!("policy: {{name: {service}, version: 1.0.0, tenant: {TENANT}, rules: [{clause}]}}\n"),
         )?;
         Ok(file)
     }
 
     async fn start_agent(&self) -> Result<Child, TestError> {
         let ticket = path(self.cluster, "edge.ticket");
-        self.administer(&[
-            "agent",
-            "ticket",
-            "--scope",
-            "acme/edge",
-            "--count",
-            "1",
-            "--ttl",
-            "1d",
-            "--out",
-            &ticket,
-        ])
+        administer(
+            self.cluster,
+            &["agent", "ticket", "--scope", "acme/edge", "--count", "1", "--ttl", "1d", "--out", &ticket],
+        )
         .await?;
         let log = File::create(path(self.cluster, "agent.log"))?;
         let mut command = Command::new(&self.cluster.program);
@@ -297,7 +291,7 @@ impl Site<'_> {
                 next = height.decision.height.next();
                 let leaves = height.leaves.iter().filter(|leaf| leaf.topic == "control.policy.v1");
                 for leaf in leaves.filter(|_| height.decision.height.get() <= last) {
-                    let record = PolicyRule::decode(leaf.value.as_slice()).map_err(violation)?;
+                    let record = RuleRecord::decode(leaf.value.as_slice()).map_err(violation)?;
                     rules.push(json!(cybermesh_api::pb::Rule::from(record)));
                 }
             }

@@ -51,7 +51,7 @@ struct Options {
     /// Leave out the checks of events and the payload store.
     #[arg(long)]
     state_only: bool,
-    /// Enable a policy of 20 policy rules with counters, of which one counts each event.
+    /// Enable a policy of 20 clauses with counters, of which one counts each event.
     #[arg(long)]
     policy: bool,
     /// Only measure the start of this state store.

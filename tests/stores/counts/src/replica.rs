@@ -13,7 +13,7 @@ use cybermesh_executor::secret::Secret;
 use cybermesh_executor::tree::Tree;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{Mode, Policies, Space, keys};
-use cybermesh_model::score::{Contributor, ScoreRow};
+use cybermesh_model::score::{Entry, SubjectRow};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Batch, BatchRef, Item};
 use cybermesh_proto::event::{Demand, Signer, verify_batch};
@@ -79,11 +79,10 @@ fn first_rows(chain: &TestChain, accounts: &[Account], options: &Options) -> Wri
         rows.insert(keys::subtree(Space::Policies, TENANT), Some(encode_canonical(&policies)));
     }
     for (subject, account) in (0..options.stored).zip(accounts.iter().cycle()) {
-        let tenant = account.key.tenant.clone();
-        let contributor = Contributor { kid: account.kid(), tenant, denies_alone: false };
         let event = ItemId(sha256(&[&subject.to_be_bytes()]));
-        let mut score = ScoreRow::default();
-        score.add(contributor, event, 100, BEGIN_MS, BEGIN_MS, parameters.half_life_ms);
+        // Every finding outweighs this entry, so the first event about a subject always writes its row.
+        let entry = Entry { kid: account.kid(), event, weight: 10, at_ms: BEGIN_MS };
+        let score = SubjectRow { ages_from_ms: BEGIN_MS, entries: vec![entry], ..SubjectRow::default() };
         let key = keys::score(TENANT, &Subject::parse("ip", &address(subject)).unwrap());
         rows.insert(key, Some(encode_canonical(&score)));
     }
@@ -136,7 +135,7 @@ impl<'a> Replica<'a> {
         if let Some((_, Some(value))) =
             applied.writes.iter().find(|(key, _)| Space::of(key) == Some(Space::Subjects))
         {
-            let row: ScoreRow = decode_canonical(value).unwrap();
+            let row: SubjectRow = decode_canonical(value).unwrap();
             assert_eq!(row.counters.len(), usize::from(self.options.policy));
         }
         let certified = parent.height;

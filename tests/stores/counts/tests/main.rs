@@ -10,11 +10,11 @@ use std::process::Command;
 /// Raise a limit only if the change is worth its cost to every node. The first column must stay within 1,200 bytes,
 /// 80 blocks, 0.05 signature checks and 20 allocations.
 const LIMITS: [(&str, [f64; 4]); 7] = [
-    ("puts and deletes", [1.17, 0.53, 18.0, 1.34]),
-    ("bytes written", [1150.0, 1260.0, 2050.0, 3780.0]),
+    ("puts and deletes", [1.17, 0.49, 18.0, 1.34]),
+    ("bytes written", [1150.0, 1130.0, 2050.0, 3780.0]),
     ("reads", [0.042, 0.22, 7.0, 0.01]),
     ("synced writes", [0.005, 0.005, 2.0, 0.005]),
-    ("SHA-256 blocks", [57.0, 41.5, 385.0, 101.0]),
+    ("SHA-256 blocks", [57.0, 39.0, 385.0, 101.0]),
     ("signature checks", [0.032, 0.032, 0.0, 2.0]),
     ("allocations", [18.4, 18.8, 302.0, 43.0]),
 ];
@@ -73,13 +73,14 @@ fn empty_block_stays_within_its_limits() {
 
 #[test]
 fn policy_with_counters_adds_no_key_for_an_event() {
-    for subjects in ["new", "uniform:10000"] {
+    // A few repeated findings change no entry, so only their counters write the row.
+    for (subjects, most) in [("new", 3.0), ("uniform:10000", 10.0)] {
         let [without, with] =
             ["", " --policy"].map(|flag| run(&format!("--state-only --subjects {subjects}{flag}")));
         let added = |name| figure(&with, name, 1) - figure(&without, name, 1);
         // A block of 2,048 events writes the policy's activity once. The labels of its events take one more key.
         assert!(
-            (1.0..=3.0).contains(&added("puts and deletes")) && added("reads") == 0.0,
+            (1.0..=most).contains(&added("puts and deletes")) && added("reads") == 0.0,
             "{without}\n{with}"
         );
     }

@@ -7,7 +7,7 @@ use cybermesh_executor::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{Key, keys};
 use cybermesh_proto::Height;
-use cybermesh_proto::message::pb::control::v1::{AgentRecord, Leaf, PolicyRule};
+use cybermesh_proto::message::pb::control::v1::{AgentRecord, Leaf, RuleRecord};
 use cybermesh_proto::state_proof::subtree_of;
 use cybermesh_state::StateReader;
 use prost::Message as _;
@@ -54,7 +54,7 @@ impl Changes {
             }
             let leaf = Leaf::decode(bytes.as_slice()).map_err(invalid)?;
             let (key, value) = if is_rule {
-                let rule = PolicyRule::decode(leaf.value.as_slice()).map_err(invalid)?;
+                let rule = RuleRecord::decode(leaf.value.as_slice()).map_err(invalid)?;
                 (rule.row_key, rule.row_value)
             } else {
                 let record = AgentRecord::decode(leaf.value.as_slice()).map_err(invalid)?;

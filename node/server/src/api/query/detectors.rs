@@ -31,7 +31,9 @@ impl Queries {
             tenant: request.tenant.clone(),
             ..Default::default()
         };
-        let outcomes = [Code::EventApplied, Code::EventAppliedLate].map(|code| code.name().into()).into();
+        let outcomes = [Code::EventApplied, Code::EventAppliedLate, Code::VerdictRecorded]
+            .map(|code| code.name().into())
+            .into();
         let filter = Some(pb::Filter {
             types: VERDICTS.map(|(name, _)| name.into()).into(),
             outcomes,
@@ -94,6 +96,7 @@ fn count_verdicts(
         let Some(position) = view.engine.state.positions_of(&ItemId(id))?.first().copied() else { continue };
         let item = view.transaction(position)?;
         if let Some(finding) = item.event()
+            && finding.event().tenant == verdict.tenant
             && judged.insert(id)
             && view.sees(&Audience::of_transaction(&item))
         {

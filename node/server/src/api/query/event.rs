@@ -4,7 +4,7 @@ use cybermesh_answers::State;
 use cybermesh_api::{pb, status};
 use cybermesh_executor::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
-use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_state::ItemPosition;
 use prost::Message as _;
@@ -62,13 +62,13 @@ fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<
         OutboundBody::Inline(_) => row.topic == Topic::Policy as u16,
     })?;
     let rests_on_item =
-        |rule: PolicyRule| rule.rests_on.iter().any(|event| event.as_slice() == id.as_bytes());
+        |rule: RuleRecord| rule.rests_on.iter().any(|event| event.as_slice() == id.as_bytes());
     let mut found = Vec::new();
     for sent in records {
         let Some(topic) = Topic::ALL.into_iter().find(|topic| *topic as u16 == sent.topic) else { continue };
         let leaf = &sent.leaf;
         let is_caused = match topic {
-            Topic::Policy => PolicyRule::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
+            Topic::Policy => RuleRecord::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
             _ => sent.item.is_some(),
         };
         if is_caused

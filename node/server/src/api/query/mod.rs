@@ -15,6 +15,7 @@ use cybermesh_net::PeerState;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Digest, ItemId};
 use tokio::sync::watch::Receiver;
 use tonic::Status;
 
@@ -28,6 +29,9 @@ use crate::chain::decode_stored;
 use crate::health::Monitor;
 use crate::program::PROGRAM;
 use feed::Feed;
+
+/// An answer has 20 titles, because each takes the read of a batch.
+const TITLES_MAX: usize = 20;
 
 /// The facts about the answering node that its engine does not know.
 #[derive(Clone)]
@@ -104,7 +108,9 @@ impl Queries {
         request: pb::GetSubjectRequest,
     ) -> Result<pb::Subject, Status> {
         rights.set_object(about(&request.kind, &request.subject));
-        self.ask(rights, Space::Rules, &request.tenant, &request).await
+        let mut subject = self.ask(rights, Space::Rules, &request.tenant, &request).await?;
+        self.add_titles(rights, subject.rule.as_mut_slice()).await?;
+        Ok(subject)
     }
 
     pub(super) async fn list_rules(
@@ -112,7 +118,26 @@ impl Queries {
         rights: &Rights,
         request: pb::ListRulesRequest,
     ) -> Result<pb::RuleList, Status> {
-        self.ask(rights, Space::Rules, &request.tenant, &request).await
+        let mut list = self.ask(rights, Space::Rules, &request.tenant, &request).await?;
+        if request.newest {
+            self.add_titles(rights, &mut list.rules).await?;
+        }
+        Ok(list)
+    }
+
+    /// Gives the first automatic rules the titles of their events, as far as the node has these and the client may read them.
+    async fn add_titles(&self, rights: &Rights, rules: &mut [pb::Rule]) -> Result<(), Status> {
+        let caused = Vec::from_iter(rules.iter_mut().filter(|rule| rule.cause.is_some()).take(TITLES_MAX));
+        if caused.is_empty() {
+            return Ok(());
+        }
+        let ids = Vec::from_iter(caused.iter().map(|rule| Digest::from_hex(rule.rests_on.first()?)));
+        let read =
+            move |view: &ClientView| Ok(Vec::from_iter(ids.into_iter().map(|id| title(view, ItemId(id?)))));
+        for (rule, title) in caused.into_iter().zip(self.reads.run(rights, Cost::Rows, read).await?) {
+            rule.title = title;
+        }
+        Ok(())
     }
 
     pub(super) async fn list_pending_rules(
@@ -120,7 +145,7 @@ impl Queries {
         rights: &Rights,
         request: pb::ListPendingRulesRequest,
     ) -> Result<pb::PendingRuleList, Status> {
-        self.ask(rights, Space::Proposals, &request.tenant, &request).await
+        self.ask(rights, Space::Pending, &request.tenant, &request).await
     }
 
     pub(super) async fn list_policies(
@@ -247,6 +272,12 @@ impl Queries {
     ) -> Result<pb::RuleChangeList, Status> {
         search::rules::history(&self.reads, rights, request).await
     }
+}
+
+fn title(view: &ClientView, id: ItemId) -> Option<String> {
+    let position = *view.engine.state.positions_of(&id).ok()?.first()?;
+    let item = view.transaction(position).ok()?;
+    if view.sees(&Audience::of_transaction(&item)) { optional(&item.event()?.event().title) } else { None }
 }
 
 /// Describes this node's link to a validator.

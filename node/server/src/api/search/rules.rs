@@ -1,6 +1,6 @@
-//! Lists the kept changes of rules and proposals, and counts new blocks.
+//! Lists the kept changes of rules and pending rules, and counts new blocks.
 //!
-//! A change has the audience of its rule or proposal.
+//! A change has the audience of its rule or pending rule.
 
 use cybermesh_answers::{page_size, parse_subject};
 use cybermesh_api::pb;
@@ -73,7 +73,7 @@ fn query_of_changes(view: &ClientView, filter: &pb::Filter) -> Result<Query, Rea
         let sees = |tenant: &&String| view.sees(&Audience::of_subtree(&keys::subtree(space, tenant)));
         tenants.iter().filter(sees).cloned().collect()
     };
-    conditions.push(rules::with_proposals_of(readable(Space::Proposals)));
+    conditions.push(rules::with_pending_of(readable(Space::Pending)));
     Ok(Query {
         table: Table::Rules,
         tenants: readable(Space::Rules),

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::checks::{Check, DEBUG_REPORT, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
-    DAY_MS, ENDING_READERS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING, QUOTA_USED,
-    SILENT_AGENTS, Samples, WINDOW_MS,
+    DAY_MS, DOUBTED_KEYS, ENDING_READERS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING,
+    QUOTA_USED, SILENT_AGENTS, Samples, WINDOW_MS,
 };
 
 const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
@@ -392,8 +392,21 @@ const ALERTS: &[Alert] = &[
             "no limit held an automatic rule back",
             "automatic rules were too wide or beyond max_blocks, and are only proposed; rules in five minutes: {}",
         ],
-        remedy: "approve the right proposals, and check the producer behind the others",
-        command: "cybermesh rule list --proposed",
+        remedy: "approve the right pending rules, and check the producer behind the others",
+        command: "cybermesh rule list --pending",
+    },
+    Alert {
+        name: "DetectorDoubted",
+        check: "rules",
+        condition: Condition::Above(DOUBTED_KEYS, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "no detector is in doubt",
+            "over a third of a key's rules were refuted, so the ready policies only propose for it; keys: {}",
+        ],
+        remedy: "repair the detector, and approve its true pending rules meanwhile",
+        command: "cybermesh producer list",
     },
     Alert {
         name: "QuotaNearlyUsed",

@@ -1,7 +1,7 @@
 //! Reads the metrics of hand-made rows.
 
 use cybermesh_model::condition::Condition;
-use cybermesh_model::policy::{Action, Per, Policy, PolicyRule, Quota, Rate};
+use cybermesh_model::policy::{Action, Clause, Per, Policy, Quota, Rate};
 use cybermesh_model::rows::{Account, Meter};
 use cybermesh_proto::wire::Text;
 
@@ -12,10 +12,9 @@ const RATE: Rate = Rate { amount: 100, period_ms: 60_000 };
 fn rows(mode: Mode, rate: Rate) -> Rows {
     let condition = Condition::default();
     let (name, action, message) = (Text::new("all").unwrap(), Action::Count, String::new());
-    let rule =
-        PolicyRule { name, condition: condition.clone(), require: None, action, trigger: None, message };
+    let rule = Clause { name, condition: condition.clone(), require: None, action, trigger: None, message };
     let quota = Quota { condition, per: Per::Producer, events: Some(rate), bytes: None, priority: None };
-    let policy = Policy { rules: vec![rule], quotas: vec![quota], ..Policy::defaults() };
+    let policy = Policy { clauses: vec![rule], quotas: vec![quota], ..Policy::defaults() };
     let account = Account { policy: policy.id.clone(), quota: 0, kid: None };
     let usage = |events| {
         let events = Some(Meter::of(RATE, None).charged(events, 0));
@@ -24,6 +23,7 @@ fn rows(mode: Mode, rate: Rate) -> Rows {
     let activity =
         Activity { policy: policy.id.clone(), revision: 1, matches: vec![7], late: 2, ..Activity::default() };
     Rows {
+        conduct: Vec::new(),
         usage: vec![usage(90), usage(10)],
         activity: vec![("acme".into(), activity)],
         policies: [(policy.id.clone(), Policies::default().next(policy, mode))].into(),
@@ -50,7 +50,7 @@ fn tenant_without_a_label_has_no_series_and_still_raises_the_alert() {
     let gauges = Gauges::new(&registry).unwrap();
     gauges.set(&Rows { labels: TenantLabels::new(["globex"]), ..rows(Mode::Enabled, RATE) }, 0);
     let names: Vec<_> = registry.gather().iter().map(|family| family.name().to_owned()).collect();
-    assert_eq!(names, [HELD_BACK, QUOTA_USED]);
+    assert_eq!(names, [DOUBTED_KEYS, HELD_BACK, QUOTA_USED]);
     assert_eq!(gauges.usage_max.get(), 90);
 }
 

@@ -90,7 +90,7 @@ fn acknowledgement_is_measured_by_the_oldest_new_rule_that_binds_its_agent() {
         metrics.on_rule(&rule(scope, height, cause), 5000);
     }
     assert_eq!(metrics.rule_delay.get_sample_sum(), 4.0 + 3.0 + 2.0 + 1.0);
-    assert_eq!(metrics.rules.with_label_values(&["acme", "deny", "score"]).get(), 3);
+    assert_eq!(metrics.rules.with_label_values(&["acme", "deny", "policy"]).get(), 3);
     let acknowledge = |first, last| {
         let (agent, heights) =
             (Scope::new("acme/edge/fra-7").unwrap(), Height::new(first)..=Height::new(last));

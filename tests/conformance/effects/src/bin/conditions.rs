@@ -41,7 +41,11 @@ fn evaluate(condition: &Condition, inputs: &Value) -> Option<bool> {
     let groups = inputs["producer.groups"].as_array()?.iter().map(|group| Text::new(group.as_str()?));
     let groups = Groups::new(groups.collect::<Option<_>>()?)?;
     let (owner, standing_bp) = (text("producer.name")?, number("producer.standing")?.try_into().ok()?);
-    Some(condition.holds(&Facts::new(&event, subject.as_ref(), &owner, &groups, standing_bp)))
+    let mut facts = Facts::new(&event, subject.as_ref(), &owner, &groups, standing_bp);
+    facts.score.bp = inputs["subject"]["score"].as_u64()?.try_into().ok()?;
+    facts.score.producers = inputs["subject"]["producers"].as_u64()?.try_into().ok()?;
+    facts.conduct_bp = number("producer.conduct")?.into();
+    Some(condition.holds(&facts))
 }
 
 fn main() -> Result<(), Box<dyn Error>> {

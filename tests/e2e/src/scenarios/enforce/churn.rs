@@ -12,7 +12,7 @@ use cybermesh_api::pb::agent_update::Part;
 use cybermesh_client::{Backoff, Channels, Client, Endpoint};
 use cybermesh_model::rows::{RuleAction, Space, keys};
 use cybermesh_proto::ChainId;
-use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::scope::binds;
 use cybermesh_service::time::now_ms;
@@ -185,7 +185,7 @@ async fn check_agents(site: &mut Site<'_>, subjects: u64) -> Result<(), TestErro
 }
 
 /// Reads the verified records from Kafka until they give the present rules. Returns them by ascending height.
-async fn topic(site: &mut Site<'_>, requests: u64) -> Result<Vec<(u64, PolicyRule)>, TestError> {
+async fn topic(site: &mut Site<'_>, requests: u64) -> Result<Vec<(u64, RuleRecord)>, TestError> {
     let connection = site.cluster.brokers.clone().ok_or_else(broker::missing)?;
     let mut control = ControlObserver::new(&connection, &site.cluster.local)?;
     let present = site.rules().await?.len();
@@ -203,7 +203,7 @@ async fn topic(site: &mut Site<'_>, requests: u64) -> Result<Vec<(u64, PolicyRul
     Ok(records)
 }
 
-fn compare(reader: &str, seen: &Seen, records: &[(u64, PolicyRule)]) -> Result<(), TestError> {
+fn compare(reader: &str, seen: &Seen, records: &[(u64, RuleRecord)]) -> Result<(), TestError> {
     let mut records = records.iter().filter(|(_, rule)| binds(&rule.scope, PATH)).peekable();
     let mut replica = Replica::default();
     for (height, print) in seen {

@@ -135,8 +135,7 @@ fn rule(random: &mut Rng) -> Result<RuleRow, TestError> {
     let net = Net::new(lists::net(&address(random, is_ipv4).to_string())?.bits, 128 - host_bits as u8);
     let (origin, action) = match random.below(60) {
         0 => (Origin::Requested, RuleAction::Suspend),
-        1..10 => (Origin::Score, RuleAction::Deny),
-        10..20 => (Origin::Policy, RuleAction::Deny),
+        1..20 => (Origin::Policy, RuleAction::Deny),
         20..32 => (Origin::Requested, RuleAction::Deny),
         32..38 => (Origin::Requested, RuleAction::Quarantine),
         _ => (Origin::Requested, RuleAction::Allow),

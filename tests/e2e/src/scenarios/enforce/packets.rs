@@ -5,11 +5,14 @@ use std::net::{IpAddr, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
+use cybermesh_proto::message::pb::event::v1::{Event, Label};
+
 use super::network::{gateway, v4, v6};
 use super::site::{self, AGENT, GROUP, LONG_QUIET_MS, PATH, Site, now};
 use super::{Table, violation};
 use crate::error::ensure;
 use crate::figures::{self, Figure};
+use crate::load::finding;
 use crate::machines::shell;
 use crate::operator::{metric_at, run_cli};
 use crate::{Plan, TestError};
@@ -19,7 +22,7 @@ const METRICS: &str = "127.0.0.1:7480";
 /// A short rule lasts 5 s times the slack, in which the agent must get it.
 const SHORT_SECONDS: u32 = 5;
 
-/// Denies and lifts addresses of both families, and then kills the agent.
+/// Denies and lifts addresses of both families, takes two false positives back, and then kills the agent.
 pub async fn drop_and_lift(plan: &Plan, slack: u32) -> Result<Table, TestError> {
     site::run(plan, async |site| {
         site.set_periods(LONG_QUIET_MS).await?;
@@ -53,6 +56,8 @@ pub async fn drop_and_lift(plan: &Plan, slack: u32) -> Result<Table, TestError> 
             site.until("the open connection continues", async |_| has_data(host)).await?;
         }
 
+        false_positives_pass_again(site).await?;
+
         site.rule(&format!("deny {} --scope {PATH}", v6(9))).await?;
         site.rule(&format!("deny {} --ttl {}s", v4(9), SHORT_SECONDS * slack)).await?;
         await_all(site, false, &[v4(9), v6(9)]).await?;
@@ -62,6 +67,45 @@ pub async fn drop_and_lift(plan: &Plan, slack: u32) -> Result<Table, TestError> 
         figures::check(figures, slack).map(|()| Vec::new())
     })
     .await
+}
+
+/// Returns a finding about an address. The labels must ascend by name.
+fn detection(event_type: &str, address: IpAddr, severity_id: u32, labels: &[(&str, &str)]) -> Event {
+    Event {
+        r#type: event_type.into(),
+        entity_value: address.to_string(),
+        severity_id,
+        confidence_bp: 7500,
+        labels: labels
+            .iter()
+            .map(|&(name, value)| Label { name: name.into(), value: value.into() })
+            .collect(),
+        ..finding(0)
+    }
+}
+
+/// The ready policies block one address after five failed logins, and another after one alert of Suricata.
+async fn false_positives_pass_again(site: &mut Site<'_>) -> Result<(), TestError> {
+    let (customer, scanner) = (v4(22), v4(80));
+    let login = [("detector", "sshd"), ("service", "ssh"), ("user", "alice")];
+    site.report("sshd", 5, detection("Login.Fail.v1", customer, 2, &login)).await?;
+    let alert = [("detector", "suricata"), ("handshake", "true"), ("role", "attacker")];
+    site.report("suricata", 1, detection("Ids.Alert.v1", scanner, 4, &alert)).await?;
+    for address in [customer, scanner] {
+        site.await_coverage(address, "enforcing").await?;
+    }
+    expect(site, false, &[customer, scanner])?;
+
+    let rules = site.rules().await?;
+    let rule = rules.iter().find(|rule| rule.subject.value.as_str() == customer.to_string());
+    let cited =
+        rule.and_then(|rule| rule.rests_on.first()).ok_or_else(|| violation("no rule cites a login"))?;
+    site.operate(&format!("event judge {cited} false-positive")).await?;
+    await_all(site, true, &[customer]).await?;
+    expect(site, false, &[scanner])?;
+
+    site.operate(&format!("rule lift {scanner} --false-positive")).await?;
+    await_all(site, true, &[scanner]).await
 }
 
 /// Checks the metrics of an agent that has acknowledged two rules.
@@ -159,7 +203,7 @@ pub async fn exceptions(plan: &Plan, slack: u32) -> Result<Table, TestError> {
         site.set_periods(LONG_QUIET_MS).await?;
         site.enrol(&["--nftables"]).await?;
         let (reported, denied, allowed) = (v4(300), v4(1), v4(2));
-        site.report(reported).await?;
+        site.report("anomalies", 1, detection("Anomaly.Detected.v1", reported, 6, &[])).await?;
         site.rule(&format!("deny {}/24", v4(0))).await?;
         await_all(site, false, &[reported, denied, allowed]).await?;
 

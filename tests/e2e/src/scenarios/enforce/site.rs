@@ -10,7 +10,6 @@ use cybermesh::produce::{Producer, SignatureMode};
 use cybermesh_model::rows::{AgentRow, RuleAction, RuleRow};
 use cybermesh_proto::Code;
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::message::RULE_REQUEST_TYPE;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_server::home::ProducerPlan;
@@ -24,9 +23,9 @@ use super::network::Network;
 use super::violation;
 use crate::cluster::{TENANT, producer};
 use crate::error::ensure;
-use crate::load::{Load, finding};
+use crate::load::Load;
 use crate::machines::Machines;
-use crate::operator::{govern, run_cli};
+use crate::operator::{administer, govern, run_cli};
 use crate::programs::Programs;
 use crate::scenarios::stream_fanout::certified;
 use crate::{Plan, TestCluster, TestError};
@@ -53,6 +52,8 @@ pub(super) struct Site<'a> {
     pub(super) programs: Programs,
     /// The next sequence number of the operator.
     seq: u64,
+    /// The next sequence number of the detector.
+    detector_seq: u64,
 }
 
 /// Runs a scenario with each node on a machine of its own, so that agents need TLS. Nodes that use Kafka run on the
@@ -62,16 +63,16 @@ pub(super) async fn run<T>(
     scenario: impl AsyncFnOnce(&mut Site<'_>) -> Result<T, TestError>,
 ) -> Result<T, TestError> {
     let key = |name, tenant| ProducerPlan { demand: Demand::Ed25519, ..ProducerPlan::detector(name, tenant) };
-    let reach = Reach { denies_alone: false, all_tenants: true };
-    let operator = ProducerPlan { types: vec!["Rule.*".into()], reach, ..key("operator", TENANT) };
-    let keys = vec![operator, key("detector", TENANT), key("neighbour", "globex")];
+    let operator = ProducerPlan { demand: Demand::Ed25519, ..ProducerPlan::operator(TENANT) };
+    let detector = key("detector", TENANT).in_groups(&["anomalies", "sshd", "suricata"]);
+    let keys = vec![operator, detector, key("neighbour", "globex")];
     let plan = Plan { producers: 0, keys, ..plan.clone() };
     let network = Network::new()?;
     let machines = if plan.brokers.is_none() { Some(Machines::new(&plan, 4)?) } else { None };
     let plan = machines.as_ref().map_or(&plan, |machines| &machines.plan);
     TestCluster::run(plan, async |cluster| {
         let programs = Programs::new(&cluster.local.folder);
-        scenario(&mut Site { cluster, network, programs, seq: 1 }).await
+        scenario(&mut Site { cluster, network, programs, seq: 1, detector_seq: 1 }).await
     })
     .await
 }
@@ -86,8 +87,8 @@ pub(super) fn request(action: RuleAction, subject: impl Display, scope: &str, tt
         RuleAction::Suspend => "Rule.Suspend.v1",
     };
     let action = if ttl_ms == 0 { u8::from(action).into() } else { 0 };
-    let (reason, proposal) = ("test".into(), Vec::new());
-    let payload = RuleRequest { scope: scope.into(), priority: 500, ttl_ms, reason, action, proposal };
+    let (reason, pending) = ("test".into(), Vec::new());
+    let payload = RuleRequest { scope: scope.into(), priority: 500, ttl_ms, reason, action, pending };
     let value = subject.to_string();
     Event {
         r#type: event_type.into(),
@@ -129,11 +130,8 @@ impl Site<'_> {
     ) -> Result<PathBuf, TestError> {
         let (file, count) = (self.ticket_file(scope), count.to_string());
         let out = file.display().to_string();
-        let mut words =
-            vec!["agent", "ticket", "--scope", scope, "--count", &count, "--ttl", "1d", "--out", &out];
-        let keys = self.cluster.local.administrators.iter().take(2).filter_map(|key| key.to_str());
-        words.extend(keys.flat_map(|key| ["--key", key]).chain(options.iter().copied()));
-        run_cli(self.cluster, &words).await?;
+        let words = ["agent", "ticket", "--scope", scope, "--count", &count, "--ttl", "1d", "--out", &out];
+        administer(self.cluster, &[&words, options].concat()).await?;
         Ok(file)
     }
 
@@ -206,9 +204,13 @@ impl Site<'_> {
 
     /// Runs `cybermesh rule` with these words, as the operator.
     pub(super) async fn rule(&self, words: &str) -> Result<(), TestError> {
+        self.operate(&format!("rule {words} --reason test")).await
+    }
+
+    /// Runs a command of `cybermesh` as the operator.
+    pub(super) async fn operate(&self, line: &str) -> Result<(), TestError> {
         let key = self.key_file(0)?.display().to_string();
-        let words: Vec<_> = ["rule"].into_iter().chain(words.split(' ')).collect();
-        run_cli(self.cluster, &[&words[..], &["--reason", "test", "--key", &key]].concat()).await.map(drop)
+        run_cli(self.cluster, &Vec::from_iter(line.split(' ').chain(["--key", &key]))).await.map(drop)
     }
 
     /// Waits until `cybermesh rule coverage` names the agent [`PATH`] with this state, and returns the cause.
@@ -275,12 +277,13 @@ impl Site<'_> {
         self.settle(load, count).await
     }
 
-    /// Sends the detector's only finding, which causes an automatic rule.
-    pub(super) async fn report(&mut self, address: impl Display) -> Result<(), TestError> {
-        let event =
-            Event { entity_value: address.to_string(), severity_id: 6, confidence_bp: 10_000, ..finding(0) };
-        let load = Load::of(self.cluster, self.signer(1, 1)?, 1, 1, move |_| event.clone());
-        self.settle(load, 1).await.map(drop)
+    /// Adds a ready policy, and sends `count` copies of a finding as the detector.
+    pub(super) async fn report(&mut self, policy: &str, count: u64, finding: Event) -> Result<(), TestError> {
+        administer(self.cluster, &["policy", "add", policy]).await?;
+        let detector = self.signer(1, self.detector_seq)?;
+        self.detector_seq += count;
+        let load = Load::of(self.cluster, detector, IN_FLIGHT, count, move |_| finding.clone());
+        self.settle(load, count).await.map(drop)
     }
 
     /// Takes pairs of a height and a time since 1970. Returns the delays after the first node had the certificate of

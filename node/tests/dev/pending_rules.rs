@@ -1,5 +1,6 @@
 //! Proposes, approves and lifts rules, and retries a denied event, all on one cluster.
 
+use cybermesh_keys::Signer as _;
 use serde_json::{Value, json};
 
 use super::Dev;
@@ -10,7 +11,6 @@ const SSH: &str = r#"policy:
   name: ssh
   version: 1.0.0
   tenant: acme
-  score: {deny: 9900, lift: 5000, ttl: 1h}
   never_block: [192.0.2.0/28]
   max_blocks: 1
   rules:
@@ -56,11 +56,11 @@ impl Dev {
         self.settled(self.expect(&format!("{line} {TWO_KEYS}"), "outcome", "governance.applied"));
     }
 
-    /// Returns a column of the proposals about one subject, sorted.
+    /// Returns a column of the pending rules about one subject, sorted.
     fn proposed(&self, subject: &str, column: &str) -> Vec<String> {
-        let list = self.read("rule list --proposed");
+        let list = self.read("rule list --pending");
         let rows = list["rows"].as_array().unwrap_or_else(|| panic!("{list}")).iter();
-        let rows = rows.filter(|row| row["proposal"].as_str().unwrap().contains(&format!(" {subject},")));
+        let rows = rows.filter(|row| row["pending_rule"].as_str().unwrap().contains(&format!(" {subject},")));
         let mut cells: Vec<_> = rows.map(|row| row[column].as_str().unwrap().to_owned()).collect();
         cells.sort();
         cells
@@ -101,22 +101,25 @@ fn policies_propose_and_deny_and_two_operators_approve() {
     dev.until(&["state", "show", "parameters"], |shown| shown["numbers"]["approvals"] == 2);
     rule_for_all_needs_the_key_of_another_owner(&dev);
     lift_of_a_wide_allow_needs_a_second_operator(&dev);
-    wide_automatic_proposal_needs_two_operators(&dev);
+    wide_automatic_rule_needs_two_operators(&dev);
     narrow_rules_and_the_kill_switch_need_no_approval(&dev);
     denied_event_shows_its_message_and_is_retried_after_the_policy_ends(&dev);
 }
 
 fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
     dev.send_finding(1, "203.0.113.7", "ssh");
-    dev.says("rule explain 203.0.113.7", "because", "only proposed (shadow)");
+    dev.says("rule explain 203.0.113.7", "because", "is pending (shadow)");
     let second = dev.send_finding(2, "203.0.113.7", "ssh");
     let rule = dev.says("rule explain 203.0.113.7", "made_by", "policy acme/ssh");
     let reason = rule["reason"].as_str().unwrap();
-    assert!(reason.starts_with("policy acme/ssh revision 1, rule guessing: 2 events in "), "{rule}");
+    assert!(reason.starts_with("policy acme/ssh revision 1, clause guessing: 2 events in "), "{rule}");
     assert!(reason.ends_with("offence 1") && rule["rows"][0]["event"] == second["event_id"], "{rule}");
     assert_eq!(dev.line("rule list")["rules"][0]["reason"], reason);
     let listed = &dev.get("/v1/rules")["rules"][0];
-    let cause = json!({"policy": "acme/ssh", "revision": 1, "clause": "guessing", "count": 2, "offence": 1});
+    let kid = dev.producer("producers/edge-1.key").keys.key_list().kid().to_string();
+    let cause = json!({
+        "policy": "acme/ssh", "revision": 1, "clause": "guessing", "count": 2, "offence": 1, "keys": [kid],
+    });
     assert_eq!((&listed["origin"], &listed["cause"]), (&json!("policy"), &cause));
 
     dev.act("rule lift 203.0.113.7 --reason ours", "rule lifted: deny ip 203.0.113.7");
@@ -126,7 +129,7 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
     assert_eq!(dev.story("203.0.113.7"), story);
     assert_eq!(dev.story("203.0.113.7 --token-file firewall/client.token"), story[1..3]);
     assert_eq!(dev.get("/v1/rules/history")["changes"][2]["rule"]["cause"], cause);
-    assert_eq!(dev.proposed("203.0.113.7", "id"), [""; 0], "the lift also ends the shadow's proposal");
+    assert_eq!(dev.proposed("203.0.113.7", "id"), [""; 0], "the lift also ends the shadow's pending rule");
 }
 
 fn limits_only_propose_and_one_operator_approves(dev: &Dev) {
@@ -136,23 +139,23 @@ fn limits_only_propose_and_one_operator_approves(dev: &Dev) {
     assert_eq!(dev.proposed("203.0.113.8", "because"), ["beyond max_blocks", "shadow"]);
     assert_eq!(dev.proposed("198.18.0.0/15", "because"), ["shadow", "too wide"]);
     assert_eq!(dev.read("rule list")["result"], "0 active rules");
-    dev.says("rule list --proposed --token-file globex/client.token", "result", "0 proposed rules");
+    dev.says("rule list --pending --token-file globex/client.token", "result", "0 pending rules");
     dev.expect(
-        "rule list --proposed --scope acme --token-file globex/client.token",
+        "rule list --pending --scope acme --token-file globex/client.token",
         "code",
         "authz.deny.limits",
     );
-    dev.expect("rule list --proposed --token-file firewall/client.token", "code", "authz.deny.permission");
+    dev.expect("rule list --pending --token-file firewall/client.token", "code", "authz.deny.permission");
     let hidden =
         dev.says("rule explain 203.0.113.8 --token-file firewall/client.token", "result", "is not blocked");
     assert!(
-        !hidden["rows"].to_string().contains("proposal") && hidden["not_readable"].is_string(),
+        !hidden["rows"].to_string().contains("pending_rule") && hidden["not_readable"].is_string(),
         "{hidden}"
     );
 
-    dev.expect("rule approve 203.0.113.8", "error", "has 2 proposals");
-    dev.expect("rule approve 203.0.113.9", "error", "no such proposal");
-    dev.expect("rule approve 203.0.113.8 --action allow", "error", "no such proposal");
+    dev.expect("rule approve 203.0.113.8", "error", "has 2 pending rules");
+    dev.expect("rule approve 203.0.113.9", "error", "no such pending rule");
+    dev.expect("rule approve 203.0.113.8 --action allow", "error", "no such pending rule");
     let id = id_of(dev, "203.0.113.8", "shadow");
     dev.act(&format!("rule approve 203.0.113.8 --id {id}"), "approved: deny ip 203.0.113.8, for tenant acme");
     let rule = &dev.expect("rule explain 203.0.113.8", "summary", "is blocked")["rule"];
@@ -170,25 +173,25 @@ fn absent_rule_is_explained_by_the_policies(dev: &Dev) {
     dev.says("rule explain 10.1.2.3", "because", "policy */defaults revision");
     let spared = "policy acme/ssh revision 1 has the subject in never_block";
     dev.says("rule explain 192.0.2.3 --scope acme", "because", spared);
-    dev.says("rule explain 192.0.2.99 --scope acme", "because", "needs a score of 99 %");
-    dev.says("rule explain 192.0.2.3 --scope globex", "because", "needs a score of 80 %");
+    dev.says("rule explain 192.0.2.99 --scope acme", "because", "no operator and no policy blocks");
+    dev.says("rule explain 192.0.2.3 --scope globex", "because", "no operator and no policy blocks");
 }
 
-/// Returns the command that the answer of a proposal suggests.
+/// Returns the command that the answer about a pending rule suggests.
 fn next_command(proposed: &Value) -> String {
     proposed["next"].as_str().unwrap().strip_prefix("cybermesh ").unwrap().replace('\'', "")
 }
 
 fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
     let deny = "rule deny 198.51.100.7 --scope * --reason worm";
-    let first = dev.act(deny, "only proposed, not in force: deny ip 198.51.100.7, for all tenants");
+    let first = dev.act(deny, "pending, not in force: deny ip 198.51.100.7, for all tenants");
     dev.says("rule explain 198.51.100.7", "because", "needs a second operator");
     assert_eq!(dev.proposed("198.51.100.7", "proposed_by"), ["operator"]);
     for key in ["operator.key", "spare.key"] {
-        dev.expect(&format!("{} --key {key}", next_command(&first)), "outcome", "rule.own_proposal");
+        dev.expect(&format!("{} --key {key}", next_command(&first)), "outcome", "rule.own_request");
     }
     let second = dev.act(&format!("{deny} --ttl 2d"), "lasting 2 days");
-    dev.expect(&format!("{} --key bob.key", next_command(&first)), "error", "no such proposal");
+    dev.expect(&format!("{} --key bob.key", next_command(&first)), "error", "no such pending rule");
     dev.act(&format!("{} --key bob.key", next_command(&second)), "approved: deny ip 198.51.100.7");
     let rule = dev.says("rule explain 198.51.100.7 --scope globex", "result", "is blocked");
     let [since, until] = ["since", "until"]
@@ -196,15 +199,15 @@ fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
     assert_eq!(until - since, 2 * 86_400_000);
     dev.act("rule lift 198.51.100.7 --scope * --reason over", "rule lifted");
 
-    dev.act("rule quarantine eve --kind user --scope * --reason typo", "only proposed");
+    dev.act("rule quarantine eve --kind user --scope * --reason typo", "pending, not in force");
     dev.act("rule lift eve --kind user --scope * --reason typo", "lifted: quarantine");
     assert_eq!(dev.proposed("eve", "id"), [""; 0]);
 }
 
 fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
-    let allow = dev.act("rule allow 100.64.0.0/10 --reason carrier", "only proposed");
+    let allow = dev.act("rule allow 100.64.0.0/10 --reason carrier", "pending, not in force");
     dev.act(&format!("{} --key bob.key", next_command(&allow)), "approved: allow");
-    let lift = dev.act("rule lift 100.64.0.0/10 --reason over", "only proposed, not in force: lift allow");
+    let lift = dev.act("rule lift 100.64.0.0/10 --reason over", "pending, not in force: lift allow");
     dev.says("rule explain 100.64.0.1", "result", "is allowed");
     dev.act(&format!("{} --key bob.key", next_command(&lift)), "approved: lift allow");
     dev.says("rule explain 100.64.0.1", "result", "is not blocked");
@@ -219,9 +222,9 @@ fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
     assert_eq!(dev.story("100.64.0.1"), story);
 }
 
-fn wide_automatic_proposal_needs_two_operators(dev: &Dev) {
+fn wide_automatic_rule_needs_two_operators(dev: &Dev) {
     let id = id_of(dev, "198.18.0.0/15", "too wide");
-    let first = dev.act(&format!("rule approve 198.18.0.0/15 --id {id}"), "only proposed");
+    let first = dev.act(&format!("rule approve 198.18.0.0/15 --id {id}"), "pending, not in force");
     dev.says("rule explain 198.18.0.1", "result", "is not blocked");
     dev.act(&format!("{} --key bob.key", next_command(&first)), "approved: deny cidr 198.18.0.0/15");
     dev.says("rule explain 198.18.0.1", "result", "is blocked");
@@ -236,7 +239,7 @@ fn narrow_rules_and_the_kill_switch_need_no_approval(dev: &Dev) {
 }
 
 fn denied_event_shows_its_message_and_is_retried_after_the_policy_ends(dev: &Dev) {
-    const MESSAGE: &str = "policy acme/ssh revision 1, rule pii: No personal data";
+    const MESSAGE: &str = "policy acme/ssh revision 1, clause pii: No personal data";
     let denied = dev.send_finding(7, "203.0.113.20", "crm");
     assert_eq!(denied["outcome"], "policy.denied");
     let listed =
@@ -257,7 +260,7 @@ fn denied_event_shows_its_message_and_is_retried_after_the_policy_ends(dev: &Dev
     assert_eq!(retry(name)["outcome"], "redrive.applied");
 
     let refused =
-        dev.until(&["dlq", "list", "--code", "rule.own_proposal"], |list| list["result"] == "2 dead letters");
+        dev.until(&["dlq", "list", "--code", "rule.own_request"], |list| list["result"] == "2 dead letters");
     let again = retry(refused["dead_letters"][0]["name"].as_str().unwrap());
     assert!(
         again["outcome"] == "not redriven" && again["because"].to_string().contains("never retries"),

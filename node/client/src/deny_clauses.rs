@@ -1,8 +1,8 @@
-//! The chain's `deny` rules as they apply to one key, so that a producer need not sign what a block would reject.
+//! The chain's `deny` clauses as they apply to one key, so that a producer need not sign what a block would reject.
 
 use cybermesh_model::condition::Facts;
 use cybermesh_model::in_force::InForce;
-use cybermesh_model::policy::PolicyRule;
+use cybermesh_model::policy::Clause;
 use cybermesh_model::rows::{Groups, Terms};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::event_type::is_exempt;
@@ -10,33 +10,34 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, Refusal};
 
-/// The policy rules with the action `deny`, and the facts about a key that their conditions read. The default denies
+/// The clauses with the action `deny`, and the facts about a key that their conditions read. The default denies
 /// nothing.
 #[derive(Clone, Debug, Default)]
-pub struct DenyRules {
-    rules: Vec<(PolicyRule, String)>,
+pub struct DenyClauses {
+    clauses: Vec<(Clause, String)>,
     owner: String,
     groups: Groups,
     standing_bp: u16,
     fingerprint: String,
 }
 
-impl DenyRules {
-    /// Takes the rules from the policies of the key's tenant.
+impl DenyClauses {
+    /// Takes the clauses from the policies of the key's tenant.
     #[must_use]
     pub fn new(policies: &InForce, owner: &str, terms: &Terms) -> Self {
-        let rules = policies.deny_rules();
-        if rules.is_empty() {
+        let clauses = policies.deny_clauses();
+        if clauses.is_empty() {
             return Self::default();
         }
         let (groups, standing_bp) = (terms.groups.clone(), terms.standing_bp);
-        let conditions: Vec<_> = rules.iter().map(|(rule, _)| (&rule.condition, &rule.require)).collect();
+        let conditions: Vec<_> =
+            clauses.iter().map(|(clause, _)| (&clause.condition, &clause.require)).collect();
         let inputs = format!("{conditions:?} {owner:?} {groups:?} {standing_bp}");
         let fingerprint = sha256(&[inputs.as_bytes()]).to_string().chars().take(16).collect();
-        Self { rules, owner: owner.to_owned(), groups, standing_bp, fingerprint }
+        Self { clauses, owner: owner.to_owned(), groups, standing_bp, fingerprint }
     }
 
-    /// Returns a short hash that changes whenever the set of denied events may change. It is empty without rules.
+    /// Returns a short hash that changes whenever the set of denied events may change. It is empty without clauses.
     #[must_use]
     pub fn fingerprint(&self) -> &str {
         &self.fingerprint
@@ -44,12 +45,12 @@ impl DenyRules {
 
     /// Refuses an event with the reason that a block would give.
     pub fn check(&self, event: &Event) -> Result<(), Refusal> {
-        if self.rules.is_empty() || is_exempt(&event.r#type) {
+        if self.clauses.is_empty() || is_exempt(&event.r#type) {
             return Ok(());
         }
         let subject = Subject::parse(&event.entity_kind, &event.entity_value);
         let facts = Facts::new(event, subject.as_ref(), &self.owner, &self.groups, self.standing_bp);
-        match self.rules.iter().find(|(rule, _)| rule.matches(&facts)) {
+        match self.clauses.iter().find(|(clause, _)| clause.matches(&facts)) {
             Some((_, reason)) => Err(Refusal::new(Code::PolicyDenied, reason.clone())),
             None => Ok(()),
         }

@@ -1,20 +1,20 @@
 //! Tests the limits of automatic rules, four eyes, and lifts.
 
 use cybermesh_effects::items::{id, with_rule_request, with_verdict};
+use cybermesh_effects::policies::TRUSTED;
 use cybermesh_effects::system_items::revoke;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::RuleAction::{Allow, Deny, Quarantine, Suspend};
-use cybermesh_model::rows::{Held, Mode, Origin, Proposal, Space, keys};
-use cybermesh_model::score::ScoreRow;
+use cybermesh_model::rows::{Held, Mode, Origin, PendingRule, Space};
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
-use cybermesh_proto::message::pb::control::v1::PolicyRule;
+use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::wire::decode_canonical;
 
 use crate::policies::{at_once, ssh};
-use crate::site::{DAY, EVE, HOUR, MINUTE, SECOND, Site, account, key_of, on_failure, sign, subject};
+use crate::site::{DAY, EVE, HOUR, MINUTE, SCORE, SECOND, Site, account, key_of, on_failure, sign};
 
 const SWITCH: &str = "rules automatic";
 
@@ -34,57 +34,57 @@ fn four_eyes() -> Site {
 }
 
 /// Returns a chain on which `ann` has proposed to deny an address for all tenants.
-fn proposed_by_ann() -> (Site, Proposal) {
-    let mut site = four_eyes();
+fn proposed_by_ann() -> (Site, PendingRule) {
+    let mut site = four_eyes().and(TRUSTED);
     assert_eq!(site.make("ann", "Deny", "*", EVE), Code::EventApplied);
-    let proposal = site.proposal();
-    (site, proposal)
+    let pending = site.pending_rule();
+    (site, pending)
 }
 
 #[test]
-fn proposal_is_audited_reaches_no_agent_and_ends_after_a_day() {
+fn pending_rule_is_audited_reaches_no_agent_and_ends_after_a_day() {
     let mut site = Site::with(&at_once("propose"));
     site.fail(EVE, 1);
     assert_eq!(
         (site.held(), site.chain.rows(Space::Rules), audited(&site)),
         (vec![Held::Policy], vec![], vec![3])
     );
-    assert_eq!(site.records::<PolicyRule>(Topic::Policy), []);
+    assert_eq!(site.records::<RuleRecord>(Topic::Policy), []);
     site.wait(DAY - 1);
     assert_eq!(site.held(), [Held::Policy]);
     site.wait(1);
     assert_eq!((site.held(), audited(&site)), (vec![], vec![4]));
-    assert_eq!(site.records::<PolicyRule>(Topic::Policy), []);
+    assert_eq!(site.records::<RuleRecord>(Topic::Policy), []);
 }
 
 #[test]
-fn approval_makes_the_proposed_rule_once_and_its_lifetime_begins_then() {
+fn approval_makes_the_pending_rule_once_and_its_lifetime_begins_then() {
     let mut site = Site::with(&at_once("propose"));
     site.fail(EVE, 1);
-    let proposal = site.proposal();
+    let pending = site.pending_rule();
     site.wait(5 * HOUR);
-    assert_eq!(site.approve("cy", &proposal), Code::EventApplied);
+    assert_eq!(site.approve("cy", &pending), Code::EventApplied);
     let rule = site.rule();
     assert_eq!((rule.origin, rule.action, rule.by), (Origin::Requested, Deny, Some(account("cy").kid())));
-    assert_eq!((rule.expires_ms, &rule.cause), (site.now + 10 * MINUTE, &proposal.rule.cause));
-    assert_eq!(rule.rests_on[1..], proposal.rule.rests_on[..]);
-    assert_eq!((site.records::<PolicyRule>(Topic::Policy).len(), site.proposals()), (1, vec![]));
-    assert_eq!(site.approve("cy", &proposal), Code::RuleProposalUnknown);
+    assert_eq!((rule.expires_ms, &rule.cause), (site.now + 10 * MINUTE, &pending.rule.cause));
+    assert_eq!(rule.rests_on[..1], pending.rule.rests_on[..]);
+    assert_eq!((site.records::<RuleRecord>(Topic::Policy).len(), site.pending_rules()), (1, vec![]));
+    assert_eq!(site.approve("cy", &pending), Code::RulePendingUnknown);
 }
 
 #[test]
 fn automatic_rule_wider_than_24_or_64_bits_is_only_proposed() {
-    let mut site = Site::with(&at_once("block"));
+    let mut site = Site::with(&at_once("block")).and(TRUSTED);
     let wide = ["198.51.100.0/23", "2001:db8::/63", "64:ff9b::198.51.102.0/119"];
     let narrow = ["198.51.104.0/24", "2001:db8:1::/64"];
     for about in wide.into_iter().chain(narrow) {
         site.fail(about, 2);
         site.report(&["sole", "sole"], about, 6);
     }
-    assert_eq!(site.ruled(), [narrow[0], narrow[0], narrow[1], narrow[1]]);
+    assert_eq!(site.ruled(), narrow);
     assert_eq!(site.held(), [Held::TooWide; 6]);
     assert_eq!(
-        ["acme/ssh", "/"].map(|id| site.activity(id).too_wide),
+        ["acme/ssh", "*/trusted"].map(|id| site.activity(id).too_wide),
         [3; 2],
         "a repetition raises no alert"
     );
@@ -95,13 +95,13 @@ fn policy_proposes_beyond_max_blocks_until_an_hour_has_passed() {
     let mut site = Site::with(&format!("max_blocks: 2, {}", at_once("block")));
     ["a", "b", "c"].into_iter().for_each(|user| site.fail(user, 1));
     assert_eq!((site.ruled().concat(), site.held()), ("ab".into(), vec![Held::TooMany]));
-    let proposal = site.proposal();
+    let pending = site.pending_rule();
     site.wait(65 * MINUTE - 1);
     site.fail("c", 1);
-    assert_eq!((site.rules(), site.proposal()), (vec![], proposal), "an approver's id stays valid");
+    assert_eq!((site.rules(), site.pending_rule()), (vec![], pending), "an approver's id stays valid");
     site.wait(1);
     site.fail("c", 1);
-    assert_eq!((site.ruled().concat(), site.proposals()), ("c".into(), vec![]));
+    assert_eq!((site.ruled().concat(), site.pending_rules()), ("c".into(), vec![]));
     assert_eq!((site.activity("acme/ssh").blocks, site.activity("acme/ssh").too_many), (3, 1));
 }
 
@@ -122,31 +122,22 @@ fn max_blocks_is_for_each_policy_and_tenant_and_survives_a_new_revision() {
 
 #[test]
 fn stolen_sensor_blocks_a_thousand_subjects_in_an_hour_by_the_score() {
-    let mut site = Site::new();
+    let mut site = Site::new().and(TRUSTED);
     let fatal = |number| Event { severity_id: 6, ..site.event("sole", &format!("user-{number}")) };
     let events = Vec::from_iter((0..1002).map(fatal));
     site.apply(&events);
     assert_eq!(
-        (site.rules().len(), site.held(), site.activity("/").too_many),
+        (site.rules().len(), site.held(), site.activity("*/trusted").too_many),
         (1000, vec![Held::TooMany; 2], 2)
     );
-    site.wait(HOUR);
-    assert_eq!(site.rules().len(), 1000, "a renewal is no new rule");
 }
 
 #[test]
-fn score_has_the_max_blocks_of_the_policy_that_sets_it() {
-    let mut site = Site::with("max_blocks: 1, score: {deny: 7000, lift: 5000, ttl: 2h}");
-    ["a", "b"].into_iter().for_each(|user| site.report(&["sole"], user, 6));
-    assert_eq!((site.ruled().concat(), site.held()), ("a".into(), vec![Held::TooMany]));
-}
-
-#[test]
-fn automatic_proposals_count_towards_rules_max_but_leave_half_of_it_to_rules() {
-    let mut site = Site::with(&at_once("propose"));
-    site.set("rules_max", 4);
+fn automatic_pending_rules_have_their_own_room() {
+    let mut site = Site::with(&at_once("propose")).and(TRUSTED);
+    site.set("rules_max", 2);
     ["a", "b", "c"].into_iter().for_each(|user| site.fail(user, 1));
-    assert_eq!((site.proposals().len(), site.last.left_out), (2, 1));
+    assert_eq!((site.pending_rules().len(), site.last.left_out), (1, 1));
     ["d", "e", "f"].into_iter().for_each(|user| site.report(&["sole"], user, 6));
     assert_eq!((site.ruled().concat(), site.last.left_out), ("de".into(), 1));
     assert_eq!(site.make("cy", "Deny", "acme", "g"), Code::EventApplied);
@@ -170,9 +161,9 @@ fn four_eyes_apply_to_all_tenants_and_to_prefixes_shorter_than_16_or_48_bits() {
         assert_eq!(site.make("ann", word, scope, about), Code::EventApplied);
         if needs_approval {
             assert_eq!((site.rules(), site.held()), (vec![], vec![Held::Approval]), "{word} {scope} {about}");
-            assert_eq!(site.approve("bob", &site.proposal()), Code::EventApplied);
+            assert_eq!(site.approve("bob", &site.pending_rule()), Code::EventApplied);
         }
-        assert_eq!((site.rule().by, site.proposals()), (Some(account("ann").kid()), vec![]));
+        assert_eq!((site.rule().by, site.pending_rules()), (Some(account("ann").kid()), vec![]));
         let mut site = Site::new();
         site.make("ann", word, scope, about);
         assert_eq!(site.rules().len(), 1, "one operator is enough by default");
@@ -181,16 +172,16 @@ fn four_eyes_apply_to_all_tenants_and_to_prefixes_shorter_than_16_or_48_bits() {
 
 #[test]
 fn approver_needs_another_owner_and_the_right_to_the_scope() {
-    let (mut site, proposal) = proposed_by_ann();
-    let codes = ["ann", "ann-2", "cy", "det"].map(|name| site.approve(name, &proposal));
-    assert_eq!(codes, [Code::RuleOwnProposal, Code::RuleOwnProposal, Code::RuleScope, Code::AuthzDenyType]);
+    let (mut site, pending) = proposed_by_ann();
+    let codes = ["ann", "ann-2", "cy", "det"].map(|name| site.approve(name, &pending));
+    assert_eq!(codes, [Code::RuleOwnRequest, Code::RuleOwnRequest, Code::RuleScope, Code::AuthzDenyType]);
     site.report(&["sole"], &key_of("bob"), 6);
-    assert_eq!(site.approve("bob", &proposal), Code::ProducerQuarantined);
-    assert_eq!(site.proposal(), proposal);
+    assert_eq!(site.approve("bob", &pending), Code::ProducerQuarantined);
+    assert_eq!(site.pending_rule(), pending);
 }
 
 #[test]
-fn approval_fails_if_the_proposal_was_replaced_or_is_about_another_subject() {
+fn approval_fails_if_the_pending_rule_was_replaced_or_is_about_another_subject() {
     let (mut site, seen) = proposed_by_ann();
     site.request(
         "ann",
@@ -198,52 +189,52 @@ fn approval_fails_if_the_proposal_was_replaced_or_is_about_another_subject() {
         EVE,
         RuleRequest { scope: "*".into(), ttl_ms: 30 * DAY, ..Default::default() },
     );
-    assert_eq!(site.approve("bob", &seen), Code::RuleProposalUnknown);
-    let proposal = site.proposal().id().as_bytes().to_vec();
+    assert_eq!(site.approve("bob", &seen), Code::RulePendingUnknown);
+    let pending = site.pending_rule().id().as_bytes().to_vec();
     site.make("ann", "Deny", "*", "another");
-    let request = RuleRequest { scope: "*".into(), action: 1, proposal, ..Default::default() };
-    assert_eq!(site.request("bob", "Approve", "another", request.clone()), Code::RuleProposalUnknown);
-    let unnamed = RuleRequest { proposal: Vec::new(), ..request };
+    let request = RuleRequest { scope: "*".into(), action: 1, pending, ..Default::default() };
+    assert_eq!(site.request("bob", "Approve", "another", request.clone()), Code::RulePendingUnknown);
+    let unnamed = RuleRequest { pending: Vec::new(), ..request };
     assert_eq!((site.request("bob", "Approve", EVE, unnamed), site.rules()), (Code::RuleRequest, vec![]));
 }
 
 #[test]
 fn approval_must_come_within_a_day() {
-    for (delay, code) in [(DAY - 1, Code::EventApplied), (DAY, Code::RuleProposalUnknown)] {
-        let (mut site, proposal) = proposed_by_ann();
+    for (delay, code) in [(DAY - 1, Code::EventApplied), (DAY, Code::RulePendingUnknown)] {
+        let (mut site, pending) = proposed_by_ann();
         site.now += delay;
-        assert_eq!(site.approve("bob", &proposal), code);
+        assert_eq!(site.approve("bob", &pending), code);
     }
 }
 
 #[test]
-fn proposal_of_a_revoked_key_cannot_be_approved() {
-    let (mut site, proposal) = proposed_by_ann();
+fn pending_rule_of_a_revoked_key_cannot_be_approved() {
+    let (mut site, pending) = proposed_by_ann();
     site.govern(revoke(account("ann").kid()));
-    assert_eq!(site.approve("bob", &proposal), Code::RuleProposalUnknown);
+    assert_eq!(site.approve("bob", &pending), Code::RulePendingUnknown);
 }
 
 #[test]
-fn proposal_that_took_the_last_room_can_be_approved() {
-    let (mut site, proposal) = proposed_by_ann();
+fn pending_rule_that_took_the_last_room_can_be_approved() {
+    let (mut site, pending) = proposed_by_ann();
     site.set("rules_max", 1);
     assert_eq!(site.make("ann", "Deny", "*", "another"), Code::RuleFull);
-    assert_eq!((site.approve("bob", &proposal), site.ruled()), (Code::EventApplied, vec![EVE.into()]));
+    assert_eq!((site.approve("bob", &pending), site.ruled()), (Code::EventApplied, vec![EVE.into()]));
 }
 
 #[test]
-fn automatic_proposal_for_a_very_wide_prefix_needs_two_approvers() {
-    let mut site = four_eyes();
+fn automatic_pending_rule_for_a_very_wide_prefix_needs_two_approvers() {
+    let mut site = four_eyes().and(TRUSTED);
     site.report(&["sole"], "198.48.0.0/12", 6);
-    assert_eq!(site.approve("ann", &site.proposal()), Code::EventApplied);
+    assert_eq!(site.approve("ann", &site.pending_rule()), Code::EventApplied);
     assert_eq!((site.rules(), site.held()), (vec![], vec![Held::Approval]));
-    assert_eq!(site.approve("ann-2", &site.proposal()), Code::RuleOwnProposal);
-    assert_eq!(site.approve("bob", &site.proposal()), Code::EventApplied);
+    assert_eq!(site.approve("ann-2", &site.pending_rule()), Code::RuleOwnRequest);
+    assert_eq!(site.approve("bob", &site.pending_rule()), Code::EventApplied);
     assert_eq!(site.ruled(), ["198.48.0.0/12"]);
 }
 
 #[test]
-fn one_operator_lifts_a_deny_a_quarantine_a_switch_or_a_proposal_for_all_tenants() {
+fn one_operator_lifts_a_deny_a_quarantine_a_switch_or_a_pending_rule_for_all_tenants() {
     let mut site = Site::new();
     let rules = [("Deny", Deny, EVE), ("Quarantine", Quarantine, EVE), ("Suspend", Suspend, SWITCH)];
     for (word, _, about) in rules {
@@ -254,7 +245,7 @@ fn one_operator_lifts_a_deny_a_quarantine_a_switch_or_a_proposal_for_all_tenants
     for (_, action, about) in rules.into_iter().chain([("Allow", Allow, EVE)]) {
         assert_eq!(site.lift("bob", action, "*", about), Code::EventApplied);
     }
-    assert_eq!((site.rules(), site.proposals()), (vec![], vec![]));
+    assert_eq!((site.rules(), site.pending_rules()), (vec![], vec![]));
 }
 
 #[test]
@@ -264,23 +255,23 @@ fn lift_of_an_allow_for_all_tenants_needs_four_eyes() {
     site.set("approvals", 2);
     assert_eq!(site.lift("ann", Allow, "*", EVE), Code::EventApplied);
     assert_eq!((site.rule().action, site.held()), (Allow, vec![Held::Lift]));
-    assert_eq!(site.approve("ann", &site.proposal()), Code::RuleOwnProposal);
-    assert_eq!(site.approve("bob", &site.proposal()), Code::EventApplied);
-    assert_eq!((site.rules(), site.proposals()), (vec![], vec![]));
+    assert_eq!(site.approve("ann", &site.pending_rule()), Code::RuleOwnRequest);
+    assert_eq!(site.approve("bob", &site.pending_rule()), Code::EventApplied);
+    assert_eq!((site.rules(), site.pending_rules()), (vec![], vec![]));
 }
 
 #[test]
-fn lift_ends_the_rules_and_proposals_of_every_origin_for_its_action() {
+fn lift_ends_the_rules_and_pending_rules_of_every_origin_for_its_action() {
     let mut site = Site::with(&at_once("block"));
     site.enable("acme/propose", &at_once("propose"));
     site.enable("acme/quarantine", &at_once("quarantine"));
     site.fail(EVE, 1);
-    site.report(&["sole"], EVE, 6);
+
     site.make("cy", "Deny", "acme", EVE);
     assert_eq!(site.lift("cy", Deny, "acme", EVE), Code::EventApplied);
     assert_eq!(
-        (audited(&site), site.rule().action, site.proposals()),
-        (vec![2, 2, 2, 4], Quarantine, vec![])
+        (audited(&site), site.rule().action, site.pending_rules()),
+        (vec![2, 2, 4], Quarantine, vec![])
     );
     assert_eq!(site.lift("cy", Deny, "acme", EVE), Code::RuleUnknown);
 }
@@ -299,13 +290,13 @@ fn lift_forgets_offences_and_events_that_are_dated_before_it() {
 
 #[test]
 fn lifted_score_needs_new_findings_and_analysts_can_still_judge_the_old_ones() {
-    let mut site = Site::new();
+    let mut site = Site::new().and(TRUSTED);
     let [first, delayed] = [(); 2].map(|()| Event { severity_id: 6, ..site.event("sole", "eve") });
     site.apply(std::slice::from_ref(&first));
     site.wait(MINUTE);
     assert_eq!(site.lift("cy", Quarantine, "acme", "eve"), Code::EventApplied);
     let verdict = with_verdict(site.event("analyst", "eve"), "Verdict.Confirm.v1", id(&first));
-    site.apply(&[delayed, verdict]);
+    assert_eq!(site.send(&[delayed, verdict]), [Code::EventApplied, Code::VerdictRecorded]);
     assert_eq!((site.score("eve"), site.rules()), (0, vec![]));
     site.report(&["sole"], "eve", 6);
     assert_eq!(site.ruled(), ["eve"]);
@@ -324,22 +315,8 @@ fn lift_for_a_path_or_of_an_allow_forgets_nothing() {
 }
 
 #[test]
-fn joint_score_forgets_only_the_weights_of_the_lifted_scope() {
-    let mut site = Site::new();
-    site.set("shared_findings", 1);
-    site.report(&["det", "globex"], EVE, 6);
-    let joint = |site: &Site| site.chain.row::<ScoreRow>(&keys::score("*", &subject(EVE))).unwrap();
-    site.make("cy", "Deny", "acme", EVE);
-    assert_eq!(site.lift("cy", Deny, "acme", EVE), Code::EventApplied);
-    assert_eq!(Vec::from_iter(joint(&site).contributions.iter().map(|kept| kept.weight > 0)), [false, true]);
-    assert_eq!(site.lift("cy", Deny, "*", EVE), Code::RuleScope);
-    assert_eq!(site.lift("ann", Deny, "*", EVE), Code::EventApplied);
-    assert_eq!((joint(&site).score(site.now, DAY), site.rules()), (0, vec![]));
-}
-
-#[test]
 fn quarantined_operator_lifts_automatic_rules_except_those_about_keys() {
-    let mut site = Site::with(&at_once("block"));
+    let mut site = Site::with(&at_once("block")).and(TRUSTED);
     site.fail(EVE, 1);
     site.make("ann", "Deny", "acme", EVE);
     site.report(&["sole"], &key_of("cy"), 6);
@@ -365,13 +342,12 @@ fn rejected_request_of_an_operator_cannot_be_redriven_but_a_denied_finding_can()
         site.history.redrive(&account("service"), &sign(&events[index]), 0, proof)
     });
     assert_eq!(site.block(redrives.into()), [Code::RedriveRejected, Code::RedriveApplied]);
-    assert_eq!((site.rules(), site.row(EVE).contributions.len()), (vec![], 1));
+    assert_eq!((site.rules(), site.row(EVE).entries.len()), (vec![], 1));
 }
 
 #[test]
-fn lift_of_one_tenant_does_not_silence_another_in_the_joint_score() {
-    let mut site = Site::new();
-    site.set("shared_findings", 1);
+fn lift_of_one_tenant_does_not_silence_another() {
+    let mut site = Site::new().and(SCORE).and(TRUSTED);
     site.report(&["sole"], EVE, 6);
     let late = ["sole", "globex", "globex-2"].map(|name| Event {
         severity_id: 6,
@@ -386,24 +362,24 @@ fn lift_of_one_tenant_does_not_silence_another_in_the_joint_score() {
 
 #[test]
 fn sensor_that_has_used_up_max_blocks_is_still_quarantined() {
-    let mut site = Site::with("max_blocks: 1, score: {deny: 7000, lift: 5000, ttl: 2h}");
-    ["a", "b"].into_iter().for_each(|user| site.report(&["sole"], user, 6));
-    site.report(&["det", "det-2"], &key_of("sole"), 6);
+    let mut site = Site::with(&format!("max_blocks: 1, {}", at_once("block"))).and(SCORE);
+    ["a", "b"].into_iter().for_each(|user| site.fail(user, 1));
+    site.report(&["sole", "det-2"], &key_of("det"), 6);
     assert_eq!((site.rules().len(), site.held()), (2, vec![Held::TooMany]));
 }
 
 #[test]
-fn attacker_is_proposed_again_after_the_proposal_has_ended() {
+fn attacker_is_proposed_again_after_the_pending_rule_has_ended() {
     let mut site = Site::with(&on_failure("action: propose, for: 30d"));
     site.fail(EVE, 1);
-    let first = site.proposal();
+    let first = site.pending_rule();
     site.wait(HOUR);
     site.fail(EVE, 1);
-    assert_eq!(site.proposal(), first);
+    assert_eq!(site.pending_rule(), first);
     site.wait(DAY);
-    assert_eq!(site.proposals(), []);
+    assert_eq!(site.pending_rules(), []);
     site.fail(EVE, 1);
-    assert_eq!(site.proposal().rule.cause.unwrap().offence, 1);
+    assert_eq!(site.pending_rule().rule.cause.unwrap().offence, 1);
 }
 
 #[test]

@@ -5,13 +5,13 @@ use cybermesh_answers::{ms, pb};
 use cybermesh_service::time::format_duration;
 
 use super::output::{Answer, shown};
-use super::rule_rows::{creator, describe_rule, reason};
+use super::rule_rows::{creator, describe_rule};
 
 pub(super) fn rule(pending: &pb::PendingRule) -> pb::Rule {
     pending.rule.clone().unwrap_or_default()
 }
 
-/// Returns the first 16 hex digits of the id, too many for a forged proposal to match.
+/// Returns the first 16 hex digits of the id, too many for a forged rule to match.
 pub(super) fn short_id(pending: &pb::PendingRule) -> String {
     format!("{:.16}", pending.id)
 }
@@ -45,7 +45,7 @@ pub(super) fn approve_command(pending: &pb::PendingRule) -> String {
 pub(super) fn with_table(answer: Answer, all: &[pb::PendingRule]) -> Answer {
     answer.entries(
         "pending rules",
-        &["id", "proposal", "because", "proposed by", "open until", "reason"],
+        &["id", "pending rule", "because", "proposed by", "open until", "reason"],
         all,
         |pending| {
             let rule = rule(pending);
@@ -55,7 +55,7 @@ pub(super) fn with_table(answer: Answer, all: &[pb::PendingRule]) -> Answer {
                 pending.held.clone(),
                 creator(&rule),
                 shown(pending.expires_at),
-                reason(&rule),
+                rule.reason,
             ]
         },
     )

@@ -1,0 +1,56 @@
+//! Keeps the commands of a key in their signed order, and lets them expire. See `docs/reference/effects.md`, section 2.
+//!
+//! A validator can delay and reorder events. It must not turn "deny, lift, deny" into "deny, deny, lift", nor release an
+//! `allow` months later.
+
+use cybermesh_model::rows::{Conduct, Marker, ProducerId, keys};
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::state_proof::scope_of;
+use cybermesh_proto::{Code, Digest, Kid};
+
+use crate::context::{BlockContext, EventContext, ItemResult};
+
+/// A command expires after an hour at the latest, so that a higher `max_age_ms` revives none whose marker is gone.
+pub(crate) const AGE_MS_MAX: u64 = 60 * 60_000;
+/// A marker outlasts every earlier command, even one that is dated ahead by the greatest `ahead_ms`.
+const MARKER_MS: u64 = 121 * 60_000;
+/// Commands have no quota, so the markers of a key are limited. The number suffices to replace all rules of a tenant.
+const MARKERS_MAX: u64 = 250_000;
+
+/// Runs a command about `target`, unless a later one has overtaken it.
+pub(crate) fn in_order(
+    ctx: &mut BlockContext<'_>,
+    input: &EventContext<'_>,
+    target: &Digest,
+    command: impl FnOnce(&mut BlockContext<'_>) -> ItemResult,
+) -> ItemResult {
+    let event = input.signed.event();
+    let key = keys::marker(input.producer.id(), event.stream, target);
+    let before = ctx.state.get::<Marker>(&key)?.copied();
+    if before.is_some_and(|marker| marker.seq > event.seq) {
+        return Ok(Code::CommandOvertaken);
+    }
+    let markers = ctx.conduct(input.producer)?.markers.saturating_add(before.is_none().into());
+    if markers > MARKERS_MAX {
+        return Ok(Code::CommandTooMany);
+    }
+
+    let code = command(ctx)?;
+    if code.is_applied() || code == Code::RuleUnknown {
+        let expires_ms = ctx.now_ms.saturating_add(MARKER_MS);
+        ctx.move_due(&key, before.map(|marker| marker.expires_ms), Some(expires_ms))?;
+        ctx.state.put(key, Marker { seq: event.seq, expires_ms })?;
+        ctx.state.update(&input.producer.conduct_key, |conduct: &mut Conduct| conduct.markers = markers)?;
+    }
+    Ok(code)
+}
+
+/// Deletes the marker under this key.
+pub(crate) fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
+    let parts = scope_of(key).zip(keys::name_of(key).first_chunk());
+    let (tenant, kid) = parts.ok_or(ViewError::Bound("a marker's key"))?;
+    let conduct = keys::conduct(ProducerId { tenant, kid: Kid(Digest::new(*kid)) });
+    ctx.state
+        .update(&conduct, |conduct: &mut Conduct| conduct.markers = conduct.markers.saturating_sub(1))?;
+    ctx.state.delete::<Marker>(key.to_vec())
+}

@@ -1,0 +1,161 @@
+//! Tests that no flood switches blocking off: budgets and room belong to one key and one family.
+
+use std::ops::Range;
+
+use cybermesh_model::rows::{Held, Space};
+use cybermesh_proto::Code;
+
+use crate::policies::{at_once, ssh};
+use crate::site::{EVE, MINUTE, Site, account};
+
+pub fn ipv4(numbers: Range<u32>) -> impl Iterator<Item = String> {
+    numbers.map(|number| format!("198.18.{}.{}", number / 256, number % 256))
+}
+
+/// Returns /64s of different /48s.
+fn ipv6(numbers: Range<u32>) -> impl Iterator<Item = String> {
+    numbers.map(|number| format!("2001:db8:{number:x}::/64"))
+}
+
+/// Returns /64s of one /48.
+fn crowd(count: u32) -> impl Iterator<Item = String> {
+    (0..count).map(|number| format!("2001:db8:bad:{number:x}::/64"))
+}
+
+/// Decides one failed login of each detector.
+fn fail(site: &mut Site, names: &[&str], about: &str) {
+    let events = Vec::from_iter(names.iter().map(|name| site.event(name, about)));
+    site.apply(&events);
+}
+
+#[test]
+fn flood_from_one_48_gets_16_rules_and_one_pending_rule_and_other_attackers_are_blocked() {
+    let mut site = Site::ready();
+    let flood = site.alerts("edge", crowd(1000));
+    assert_eq!((site.rules().len(), site.held()), (16, vec![Held::Crowded]));
+    assert_eq!(site.pending_rule().rule.subject.value.as_str(), "2001:db8:bad::/48");
+
+    let others = Vec::from_iter(ipv4(1..21).chain(ipv6(1..21)));
+    site.alerts("edge", &others);
+    assert_eq!(site.ruled().iter().filter(|about| others.contains(about)).count(), 40);
+    assert_eq!((site.judge("Refute", &flood[16]), site.held()), (Code::EventApplied, vec![]));
+}
+
+#[test]
+fn crowded_48_with_a_spared_address_is_not_proposed_whole() {
+    let mut site = Site::ready();
+    site.enable("acme/friends", "never_block: ['2001:db8:bad:ffff::1']");
+    site.alerts("edge", crowd(17));
+    assert_eq!(site.pending_rule().rule.subject.value.as_str(), "2001:db8:bad:10::/64");
+}
+
+#[test]
+fn addresses_behind_nat64_share_no_48() {
+    let mut site = Site::ready();
+    site.alerts("edge", ipv4(0..20).map(|address| format!("64:ff9b::{address}")));
+    assert_eq!(site.rules().len(), 20);
+}
+
+#[test]
+fn each_key_has_a_budget_for_each_family_which_expires() {
+    let mut site = Site::with(&format!("max_blocks: 2, {}", at_once("block")));
+    for (name, numbers) in [("det", 0..3), ("det-2", 3..6)] {
+        let users = numbers.clone().map(|number| format!("user-{number}"));
+        for about in ipv4(numbers.clone()).chain(ipv6(numbers)).chain(users) {
+            fail(&mut site, &[name], &about);
+        }
+    }
+    assert_eq!((site.rules().len(), site.held()), (12, vec![Held::TooMany; 6]));
+    site.wait(65 * MINUTE);
+    assert_eq!(site.chain.rows(Space::Budgets), []);
+}
+
+#[test]
+fn key_that_prepares_offences_spends_its_own_budget() {
+    let mut site = Site::with(&format!("max_blocks: 1, {}", ssh(3)));
+    for about in ["a", "b"] {
+        fail(&mut site, &["det", "det", "det-2"], about);
+    }
+    assert_eq!(site.rule().payer(), Some(account("det").kid()));
+    fail(&mut site, &["det-2"; 3], "c");
+    assert_eq!(site.ruled(), ["a", "c"]);
+}
+
+#[test]
+fn key_with_the_strongest_entry_pays_for_a_rule_by_the_score() {
+    let mut site = Site::ready();
+    site.report(&["det"], EVE, 6);
+    site.report(&["det-2"], EVE, 3);
+    assert_eq!(site.rule().payer(), Some(account("det").kid()));
+}
+
+#[test]
+fn key_without_budget_cannot_shield_an_attacker_from_another_key() {
+    for (spent, honest) in [("det", "det-2"), ("det-2", "det")] {
+        let mut site = Site::with(&format!("max_blocks: 1, {}", ssh(3)));
+        fail(&mut site, &[spent; 3], "a");
+        for _ in 0..3 {
+            site.now += 1;
+            fail(&mut site, &[spent; 10], "eve");
+            site.now += 1;
+            fail(&mut site, &[honest], "eve");
+        }
+        assert_eq!(site.ruled(), ["a", "eve"]);
+    }
+}
+
+#[test]
+fn one_key_fills_three_quarters_of_rules_max() {
+    let mut site = Site::ready();
+    site.set("rules_max", 16);
+    for (name, rules) in [("edge", 12), ("edge-2", 16)] {
+        site.alerts(name, ipv4(0..20));
+        assert_eq!((site.rules().len() as u64, site.last.left_out), (rules, 20 - rules));
+    }
+}
+
+#[test]
+fn ipv6_fills_half_of_rules_max_and_one_key_three_quarters_of_that() {
+    let mut site = Site::ready();
+    site.set("rules_max", 16);
+    for (name, rules) in [("edge", 6), ("edge-2", 8)] {
+        site.alerts(name, ipv6(0..20));
+        assert_eq!(site.rules().len(), rules);
+    }
+    site.alerts("edge-2", ipv4(0..20));
+    assert_eq!(site.rules().len(), 16);
+}
+
+#[test]
+fn weak_key_that_seconds_a_strong_one_spends_only_the_budget_of_both() {
+    let mut site = Site::new().and(&crate::site::SCORE.replace("  rules:", "  max_blocks: 1\n  rules:"));
+    for (second, about) in [("det-2", "a"), ("det-2", "b"), ("edge", "c")] {
+        site.report(&["det"], about, 6);
+        site.report(&[second], about, 3);
+    }
+    assert_eq!(site.ruled(), ["a", "c"]);
+}
+
+#[test]
+fn doubted_key_neither_replaces_nor_crowds_out_the_rules_that_a_budget_holds_back() {
+    let mut site =
+        Site::with(&format!("max_blocks: 0, propose_if: 'producer.name == \"det-2\"', {}", at_once("block")));
+    site.set("rules_max", 3);
+    fail(&mut site, &["det", "det-2"], "a");
+    assert_eq!(site.held(), [Held::TooMany]);
+
+    ["b", "c", "d"].into_iter().for_each(|about| fail(&mut site, &["det-2"], about));
+    fail(&mut site, &["det"], "e");
+    assert_eq!(site.held().iter().filter(|held| **held == Held::TooMany).count(), 2);
+}
+
+#[test]
+fn ignored_event_does_not_renew_a_rule_by_the_score() {
+    let mut site = Site::ready();
+    site.report(&["det", "det-2"], EVE, 6);
+    site.wait(61 * MINUTE);
+    site.logins("edge", EVE, 1);
+    assert_eq!(site.rules(), []);
+    site.report(&["det"], EVE, 1);
+    assert_eq!(site.ruled(), [EVE]);
+}
