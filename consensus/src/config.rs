@@ -36,6 +36,8 @@ pub struct Config {
     pub busy_block: Duration,
     /// The shortest time from the timestamp of a block to a child with payload. The default is 20 ms.
     pub pace_min: Duration,
+    /// The shortest pace under steady load, unless a critical event waits. The default is 50 ms.
+    pub pace_steady: Duration,
     /// The interval for resending timeouts and attestations. The default is 250 ms.
     pub resend: Duration,
     /// The interval between heartbeats. The default is 1 s.
@@ -68,6 +70,7 @@ impl Default for Config {
             settling_block: Duration::from_secs(1),
             busy_block: Duration::from_millis(100),
             pace_min: Duration::from_millis(20),
+            pace_steady: Duration::from_millis(50),
             resend: Duration::from_millis(250),
             heartbeat: Duration::from_secs(1),
             retry: Duration::from_millis(500),

@@ -183,6 +183,8 @@ pub enum Input {
     Persisted(Generation),
     /// Whether any item waits for ordering: the item is read, admitted or batched, but not final.
     PayloadAvailable(bool),
+    /// Whether a batch with a critical event waits for a block.
+    Urgent(bool),
     /// Whether items that were submitted to this node still wait for their outcome.
     Unsettled(bool),
     /// The load of this node, about once per [`Load::INTERVAL`].

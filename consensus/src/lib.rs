@@ -80,7 +80,8 @@
 //!   validators that are in [`Quarantine`] or missed their turns.
 //! - **R13 idling:** a long view timer always runs, and a short timer runs only while work is pending. A leader
 //!   with payload proposes one *pace* after the parent's timestamp. The pace grows from 20 to 100 ms as the
-//!   node's cores fill, or as its executions take longer (`pace.rs`).
+//!   node's cores fill, or as its executions take longer. Under steady load it is at least 50 ms, unless a critical
+//!   event waits (`pace.rs`).
 //!   A leader without payload proposes an empty block after a pause. The leader skips the pause if
 //!   a *due time*, a deadline that the executor reported, has passed. The leader also skips the pause if a block
 //!   with payload is undecided, and that block's view or a later one has a TC. The pause is long

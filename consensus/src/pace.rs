@@ -14,6 +14,8 @@
 //! if the blocks alone could fill the cores.
 //!
 //! Busy cores alone do not slow a quiet chain. Otherwise any client could delay critical events with forged bundles.
+//!
+//! Under steady load, the pace is at least [`Config::pace_steady`]. A block with a critical event ignores that limit.
 
 use core::time::Duration;
 
@@ -34,6 +36,12 @@ const SMOOTHING: u32 = 4;
 /// A leader waits at least 4 times as long as its newest execution took. Blocks are executed one at a time, so
 /// execution can fall behind while most cores are idle.
 const EXECUTION_FACTOR: u32 = 4;
+/// Steady load has at least 60 events/s. A client that waits for each outcome sends at most 50, and is never slowed.
+const STEADY_EVENTS_PER_S: u32 = 60;
+/// The load is steady after 4 such measurements, or a second, so a burst on a quiet chain does not count.
+const STEADY_STREAK: u32 = 4;
+/// A quiet measurement halves the streak. With this limit, the second in a row ends the steady load.
+const STREAK_MAX: u32 = 2 * STEADY_STREAK;
 
 /// The load of a node since its previous measurement.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -62,21 +70,38 @@ impl Load {
 pub(crate) struct Pace {
     /// The smoothed block rate.
     rate: u32,
+    /// The number of recent measurements with the events of steady load.
+    streak: u32,
+    /// The last value of [`crate::Input::Urgent`].
+    pub(crate) is_urgent: bool,
     /// The time that the newest execution took.
     pub(crate) execution: Duration,
 }
 
 impl Pace {
-    pub(crate) const IDLE: Self = Self { rate: RATE_MAX, execution: Duration::ZERO };
+    pub(crate) const IDLE: Self =
+        Self { rate: RATE_MAX, streak: 0, is_urgent: false, execution: Duration::ZERO };
 
     pub(crate) fn on_load(&mut self, load: Load) {
+        let is_quiet = load.events_per_s < STEADY_EVENTS_PER_S;
+        self.streak = if is_quiet { self.streak / 2 } else { self.streak.saturating_add(1).min(STREAK_MAX) };
+
         let target = load.rate();
         let step = self.rate.abs_diff(target).div_ceil(SMOOTHING);
         self.rate =
             if target > self.rate { self.rate.saturating_add(step) } else { self.rate.saturating_sub(step) };
     }
 
+    /// Returns the pace of a block without critical events.
     pub(crate) fn get(self, config: &Config) -> Duration {
+        if self.streak < STEADY_STREAK {
+            return self.urgent(config);
+        }
+        self.urgent(config).max(config.pace_steady).min(config.busy_block)
+    }
+
+    /// Returns the pace of a block with a critical event.
+    pub(crate) fn urgent(self, config: &Config) -> Duration {
         let by_load =
             config.pace_min.saturating_mul(RATE_MAX).checked_div(self.rate).unwrap_or(Duration::MAX);
         by_load.max(self.execution.saturating_mul(EXECUTION_FACTOR)).min(config.busy_block)

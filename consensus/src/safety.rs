@@ -82,7 +82,7 @@ impl Safety {
         newer
     }
 
-    /// Removes all signatures from the stored proposal once its view has a QC, which halves each write of the record.
+    /// Removes all signatures from the stored proposal once its view has a QC, which halves the record.
     /// The proposal is never sent again, and R15 compares only its block.
     fn strip_proposal(&mut self, certified: View) {
         if let Some(stored) = &mut self.record.last_proposal

@@ -72,8 +72,8 @@ fn settled_ms(replica: &mut Replica, busy_percent: u32, events_per_s: u32) -> u3
 #[test]
 fn r13_pace_grows_to_100_ms_as_the_cores_fill_and_returns_when_they_are_idle() {
     let (_, mut replica, _) = leader_above_payload();
-    let paces = [0, 65, 80, 95, u32::MAX, 30].map(|busy| settled_ms(&mut replica, busy, 10_000));
-    assert_eq!(paces, [20, 20, 33, 100, 100, 20]);
+    let paces = [0, 65, 90, 95, u32::MAX, 30].map(|busy| settled_ms(&mut replica, busy, 10_000));
+    assert_eq!(paces, [50, 50, 60, 100, 100, 50]);
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn r13_leader_with_full_cores_waits_100_ms_although_its_execution_is_fast() {
 #[test]
 fn r13_work_that_decides_few_events_cannot_slow_the_chain() {
     let (_, mut replica, _) = leader_above_payload();
-    let paces = [0, 600, 1500, 3000].map(|events_per_s| settled_ms(&mut replica, 100, events_per_s));
-    assert_eq!(paces, [20, 20, 50, 100]);
+    let paces = [0, 600, 1800, 3000].map(|events_per_s| settled_ms(&mut replica, 100, events_per_s));
+    assert_eq!(paces, [20, 50, 60, 100]);
 }
 
 #[test]
@@ -149,5 +149,30 @@ fn r13_single_event_costs_one_block_and_no_timeout() {
     for node in &cluster.nodes {
         assert_eq!(node.core.view(), view.next());
         assert_eq!(node.record.as_ref().unwrap().last_timeout, None);
+    }
+}
+
+#[test]
+fn r13_only_lasting_load_brings_the_steady_pace() {
+    let (_, mut replica, _) = leader_above_payload();
+    assert_eq!(settled_ms(&mut replica, 0, 50), 20);
+    let paces = [9000, 0, 100, 100, 100, 100].map(|events| pace_us(&mut replica, 0, events) / 1000);
+    assert_eq!(paces, [20, 20, 20, 20, 20, 50]);
+    assert_eq!(settled_ms(&mut replica, 0, 100), 50);
+    assert_eq!([0, 0].map(|events| pace_us(&mut replica, 0, events) / 1000), [50, 20]);
+}
+
+#[test]
+fn r13_critical_event_shortens_the_steady_pace_once() {
+    for (is_urgent_first, timers) in [(true, &[20][..]), (false, &[50, 15])] {
+        let (_, mut replica, _) = leader_above_payload();
+        settled_ms(&mut replica, 0, 100);
+        replica.input(Input::Urgent(is_urgent_first));
+        replica.input(Input::PayloadAvailable(true));
+        replica.now += 5000;
+        for is_urgent in [true, false, true] {
+            replica.input(Input::Urgent(is_urgent));
+        }
+        assert_eq!(scheduled(&replica, Timer::Pace(Epoch::ZERO, VIEW)), timers);
     }
 }

@@ -1,12 +1,32 @@
 //! Tests the safety record file against torn writes and corruption.
 
-use cybermesh_consensus::record::{FILE_BYTES, SLOT_BYTES, Slot, SlotWrite, Writer, slots};
+use cybermesh_consensus::record::{FILE_BYTES, PAGE_BYTES, RecordState, SLOT_BYTES, SlotWrite, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord};
+use cybermesh_proto::consensus::{Claim, Tc};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::keys::ValidatorSignature;
+use cybermesh_proto::wire::{Blob, List};
 
+use crate::common::forge::Forge;
 use crate::common::{Cluster, committee};
+
+/// The number of small writes that fill a slot.
+const PAGES: u64 = (SLOT_BYTES / PAGE_BYTES) as u64;
 
 fn record(generation: u64) -> SafetyRecord {
     SafetyRecord::fresh(&committee(4), Generation(generation))
+}
+
+/// Returns a record with a certificate, which has one signature of hybrid length for each seed.
+fn certified(generation: u64, seeds: [u8; 3]) -> SafetyRecord {
+    let forge = Forge::new(4);
+    let tc = forge.tc(2, &[forge.root_qc()]);
+    let claims = tc.claims.iter().zip(seeds).map(|(claim, seed)| {
+        let bytes: Vec<u8> = (0..105).flat_map(|part| *sha256(&[&[seed, part]]).as_bytes()).collect();
+        Claim { signature: ValidatorSignature(Blob::new(bytes).unwrap()), ..claim.clone() }
+    });
+    let claims = List::new(claims.collect()).unwrap();
+    SafetyRecord { high_tc: Some(Tc { claims, ..tc }.into()), ..record(generation) }
 }
 
 fn perform(file: &mut [u8], write: &SlotWrite) {
@@ -14,57 +34,96 @@ fn perform(file: &mut [u8], write: &SlotWrite) {
 }
 
 /// Writes and syncs records of these generations, and returns the file and its writer.
-fn file_of(generations: &[u64]) -> (Vec<u8>, Writer) {
+fn file_of(generations: impl IntoIterator<Item = u64>) -> (Vec<u8>, Writer) {
     let (mut file, mut writer) = (vec![0; FILE_BYTES], Writer::default());
     for generation in generations {
-        perform(&mut file, &writer.write(&record(*generation)));
-        writer.synced();
+        let write = writer.write(&record(generation));
+        perform(&mut file, &write);
+        writer.synced(write);
     }
     (file, writer)
 }
 
-fn recovered(file: &[u8]) -> Option<u64> {
-    Writer::open(file).0.map(|record| record.generation.0)
+/// Opens the file, writes a record, and returns the number of written pages.
+fn store(file: &mut [u8], record: &SafetyRecord) -> usize {
+    let write = Writer::open(file).1.write(record);
+    perform(file, &write);
+    assert_eq!(recovered(file).as_ref(), Some(record));
+    write.bytes.len().div_ceil(PAGE_BYTES)
+}
+
+fn recovered(file: &[u8]) -> Option<SafetyRecord> {
+    Writer::open(file).0.map(|record| *record)
 }
 
 #[test]
 fn the_newest_intact_record_is_recovered() {
     assert_eq!(recovered(&[]), None);
-    assert_eq!(slots(&vec![0; FILE_BYTES]), [Slot::Empty, Slot::Empty]);
-    for generations in [&[1][..], &[1, 2], &[1, 2, 3], &[3, 4, 6], &[1, 5, 9, 10]] {
-        let (file, writer) = file_of(generations);
-        assert_eq!(recovered(&file), generations.last().copied());
-        assert_eq!(Writer::open(&file).1, writer, "the reopened writer must select the same slot");
+    assert_eq!(recovered(&vec![0; FILE_BYTES]), None);
+    for writes in [1, 2, PAGES, PAGES + 1, 2 * PAGES, 2 * PAGES + 1, 3 * PAGES + 5] {
+        // The driver may skip generations.
+        let (file, writer) = file_of((1..=writes).map(|number| 2 * number));
+        assert_eq!(Writer::open(&file), (Some(record(2 * writes).into()), writer));
     }
 }
 
 #[test]
+fn a_signature_is_written_once_even_if_it_moves() {
+    let (mut file, _) = file_of([]);
+    let records = [(1, [1, 2, 3]), (2, [1, 2, 3]), (3, [3, 4, 1]), (4, [5, 6, 7])];
+    let pages = records.map(|(generation, seeds)| store(&mut file, &certified(generation, seeds)));
+    assert_eq!(pages, [3, 1, 1, 3]);
+}
+
+#[test]
 fn a_write_torn_anywhere_leaves_the_record_before_it() {
-    // The last two cases skip a generation, so that consecutive writes have the same parity.
-    for (synced, next) in [(&[5, 6][..], 7), (&[3, 4], 6), (&[3, 5], 7)] {
-        let (before, writer) = file_of(synced);
-        let write = writer.write(&record(next));
-        let slot = write.offset..write.offset + write.bytes.len();
-        for cut in 0..write.bytes.len() {
-            // Either half may reach the disk first. Old bytes that equal the new bytes may complete the
-            // write.
-            for torn in [0..cut, cut..write.bytes.len()] {
-                let mut file = before.clone();
-                file[write.offset + torn.start..write.offset + torn.end].copy_from_slice(&write.bytes[torn]);
-                let complete = file[slot.clone()] == write.bytes;
-                let expected = if complete { next } else { *synced.last().unwrap() };
-                assert_eq!(recovered(&file), Some(expected), "torn at {cut} bytes");
-            }
+    let (before, writer) = file_of([3, 4]);
+    let write = writer.write(&record(6));
+    for cut in 0..write.bytes.len() {
+        // Either half may reach the disk first. Old bytes that equal the new bytes may complete the write.
+        for torn in [0..cut, cut..write.bytes.len()] {
+            let mut file = before.clone();
+            file[write.offset + torn.start..write.offset + torn.end].copy_from_slice(&write.bytes[torn]);
+            let expected = if file[write.offset..].starts_with(&write.bytes) { 6 } else { 4 };
+            assert_eq!(recovered(&file), Some(record(expected)), "torn at {cut} bytes");
         }
     }
 }
 
 #[test]
+fn mixed_pages_of_two_failed_writes_leave_the_record_before_them() {
+    for synced in [1, PAGES - 1, 2 * PAGES - 1, 2 * PAGES + 1] {
+        let (before, writer) = file_of(1..=synced);
+        let writes = [[1, 2, 3], [4, 5, 6]].map(|seeds| writer.write(&certified(synced + 1, seeds)));
+        // Each page comes from write 0, from write 1, or from neither.
+        for sources in [[0, 0, 1], [0, 1, 0], [1, 0, 0], [2, 0, 0], [0, 2, 0], [0, 0, 2]] {
+            let mut file = before.clone();
+            for (number, source) in sources.into_iter().enumerate() {
+                let Some(write) = writes.get(source) else { continue };
+                let page = write.bytes.chunks(PAGE_BYTES).nth(number).unwrap();
+                file[write.offset + number * PAGE_BYTES..][..page.len()].copy_from_slice(page);
+            }
+            assert_eq!(recovered(&file), Some(record(synced)), "{sources:?}");
+            store(&mut file, &record(synced + 1));
+        }
+    }
+}
+
+#[test]
+fn corruption_of_an_earlier_write_makes_the_record_lost_until_it_is_replaced() {
+    for (writes, page) in [(5, 1), (5, 3), (PAGES + 2, SLOT_BYTES / PAGE_BYTES)] {
+        let (mut file, _) = file_of(1..=writes);
+        file[page * PAGE_BYTES] ^= 1;
+        assert_eq!(recovered(&file), Some(SafetyRecord { state: RecordState::Lost, ..record(writes) }));
+        store(&mut file, &record(writes + 1));
+    }
+}
+
+#[test]
 fn no_flipped_bit_goes_unnoticed() {
-    let (file, writer) = file_of(&[8]);
-    let write = Writer::default().write(&record(8));
-    assert_ne!(writer, Writer::default());
-    for position in write.offset..write.offset + write.bytes.len() {
+    let file = Writer::default().write(&record(8)).bytes;
+    assert_eq!(recovered(&file), Some(record(8)));
+    for position in 0..file.len() {
         for bit in 0..8 {
             let mut corrupt = file.clone();
             corrupt[position] ^= 1 << bit;
@@ -74,11 +133,17 @@ fn no_flipped_bit_goes_unnoticed() {
 }
 
 #[test]
-fn a_slot_copied_onto_the_other_one_is_damage() {
-    let (mut file, _) = file_of(&[8, 9, 10]);
-    file.copy_within(SLOT_BYTES.., 0);
-    assert_eq!(slots(&file)[0], Slot::Damaged);
-    assert_eq!(recovered(&file), Some(10));
+fn a_page_in_another_place_is_damage() {
+    let (mut file, _) = file_of([8]);
+    file.rotate_left(SLOT_BYTES);
+    assert_eq!(recovered(&file), None);
+}
+
+#[test]
+fn only_a_complete_record_of_a_later_version_is_too_new() {
+    let later = SafetyRecord { version: SafetyRecord::VERSION + 1, ..record(1) };
+    let file = Writer::default().write(&later).bytes;
+    assert_eq!([&file[..], &file[..100], &file_of([1]).0].map(Writer::is_too_new), [true, false, false]);
 }
 
 #[test]

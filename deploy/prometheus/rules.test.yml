@@ -333,3 +333,17 @@ tests:
           - exp_labels: {severity: warning, node: node-1}
             exp_annotations: {summary: "node-1: over a third of a key's rules were refuted, so the ready policies only propose for it; keys: 1", runbook: docs/operating/runbooks.md#detectordoubted}
       - {eval_time: 7m, alertname: DetectorDoubted, exp_alerts: []}
+  - name: only the author whose replays fill the blocks is named
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_engine_items_total{node="node-1"}', values: 0+100000x20 2001000+1000x20}
+      - {series: 'cybermesh_engine_replayed_total{node="node-1",author="1"}', values: 0+10000x20 200000x20}
+      - {series: 'cybermesh_engine_replayed_total{node="node-1",author="2"}', values: 0+80000x20 1600900+900x20}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: ValidatorReplays, exp_alerts: []}
+      - eval_time: 15m
+        alertname: ValidatorReplays
+        exp_alerts:
+          - exp_labels: {severity: warning, author: "2"}
+            exp_annotations: {summary: "validator 2 fills the blocks with items that were decided before", runbook: docs/operating/runbooks.md#validatorreplays}
+      - {eval_time: 40m, alertname: ValidatorReplays, exp_alerts: []}

@@ -12,6 +12,12 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} does not answer", runbook: docs/operating/runbooks.md#nodedown}
+      # Clients that ask several nodes cause repeats too, but never more at one author than there are new items.
+      - alert: ValidatorReplays
+        expr: max by (author) (rate(cybermesh_engine_replayed_total[5m])) > 100 > scalar(0.6 * max(rate(cybermesh_engine_items_total[5m])))
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "validator {{ $labels.author }} fills the blocks with items that were decided before", runbook: docs/operating/runbooks.md#validatorreplays}
       - alert: NodeBehind
         # Nodes are scraped seconds apart, so each node is compared with the highest height of 15 s ago.
         expr: max without (node, instance) (cybermesh_engine_certified_height offset 15s) - on (job) group_right cybermesh_engine_certified_height > 100

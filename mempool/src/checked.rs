@@ -251,6 +251,10 @@ impl CheckedBatch {
         pairs.map(|(item, info)| CheckedItem::new(item.clone(), info.clone())).collect()
     }
 
+    pub(crate) fn has_critical(&self) -> bool {
+        self.info.iter().any(|info| info.lane == Lane::Critical)
+    }
+
     /// Returns whether the batch contains only system items.
     pub(crate) fn is_system(&self) -> bool {
         self.info.iter().all(|info| info.lane == Lane::System)

@@ -17,6 +17,7 @@ use cybermesh_proto::consensus::{BatchHeader, BatchRef, Evidence, Pair, Signed};
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Epoch, Height, ValidatorIndex};
 
+use crate::checked::CheckedBatch;
 use crate::rules::fresh_until;
 
 /// An author has at most 576 open batches: its window of 64 pushes, plus one full block that a leader named.
@@ -41,6 +42,8 @@ pub(crate) enum Status {
 pub(crate) struct IndexEntry {
     pub(crate) signed: Signed<BatchHeader>,
     pub(crate) system: bool,
+    /// Whether the batch has a critical event.
+    pub(crate) critical: bool,
     pub(crate) status: Status,
     arrival: u64,
 }
@@ -100,7 +103,7 @@ impl BatchIndex {
     pub(crate) fn put(
         &mut self,
         signed: Signed<BatchHeader>,
-        system: bool,
+        checked: Option<&CheckedBatch>,
         status: Status,
     ) -> Option<Evidence> {
         let (id, author) = (signed.statement.id(), signed.author);
@@ -112,7 +115,9 @@ impl BatchIndex {
         self.arrivals = self.arrivals.saturating_add(1);
         let slot = (signed.statement.epoch, author, signed.statement.batch_seq);
         self.numbers.entry(slot).or_insert(id);
-        let entry = IndexEntry { signed, system, status, arrival: self.arrivals };
+        let system = checked.is_some_and(CheckedBatch::is_system);
+        let critical = checked.is_some_and(CheckedBatch::has_critical);
+        let entry = IndexEntry { signed, system, critical, status, arrival: self.arrivals };
         if status == Status::Open {
             self.open.put(id, &entry);
         }

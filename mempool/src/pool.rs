@@ -337,7 +337,7 @@ impl Pool {
 
     /// Records the header of a declined batch. Returns evidence if the author has used the number before.
     pub fn record_header(&mut self, batch: &Verified<Batch>) -> Option<Evidence> {
-        self.index.put(batch.get().signed(), false, Status::HeaderOnly)
+        self.index.put(batch.get().signed(), None, Status::HeaderOnly)
     }
 
     /// Adds a checked batch. Returns evidence if the author has used the number before.
@@ -352,7 +352,7 @@ impl Pool {
         } else {
             Status::Open
         };
-        self.index.put(batch.batch().signed(), batch.is_system(), status)
+        self.index.put(batch.batch().signed(), Some(batch), status)
     }
 
     /// Chooses the batches for a proposal, omitting those that its ancestors have ordered. A leader that is short of
@@ -441,6 +441,13 @@ impl Pool {
             || self.index.open().any(|(id, entry)| {
                 !self.decided.contains(&id) && may_order(&self.settings.limits, params, entry)
             })
+    }
+
+    /// Returns whether a batch with a critical event is in no block yet.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.index
+            .open()
+            .any(|(id, entry)| entry.critical && !self.decided.contains(&id) && !self.index.is_pinned(&id))
     }
 
     /// Records items that got their final outcome before a restart.

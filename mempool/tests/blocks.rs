@@ -193,3 +193,20 @@ fn applied_batch_is_not_proposed_again_but_stays_valid() {
     assert!(!node.pool.has_payload(&node.next_block()));
     assert_eq!(node.pool.validate(BLOCK, &node.next_block(), &names(&[&batch])), Availability::Available);
 }
+
+#[test]
+fn replays_of_one_author_leave_every_other_author_its_whole_share() {
+    let mut node = Node::new(&[&test_sensor()]);
+    let event = |seq| node.registry.check(event_of(&test_sensor(), seq, 4, 60_000)).unwrap();
+    let events: Vec<_> = (1..=16).map(event).collect();
+    let mut batches: Vec<_> =
+        (1..=20).map(|number| node.registry.batch(1, number, 1000, events.clone())).collect();
+    node.apply(&[&batches.remove(0)], Code::EventApplied);
+    batches.extend((1..=4).flat_map(|number| [large(&node, 2, number), large(&node, 3, number)]));
+    batches.iter().for_each(|batch| drop(node.pool.add_batch(batch)));
+
+    let chosen = node.pool.choose(&node.next_block(), &[]);
+    let shares =
+        [1, 2, 3].map(|author| chosen.iter().filter(|batch| u16::from(batch.author) == author).count());
+    assert_eq!(shares, [8, 4, 4]);
+}

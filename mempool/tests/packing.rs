@@ -386,3 +386,18 @@ fn only_a_critical_event_is_packed_without_a_poll() {
         assert_eq!(matches!(effects.first(), Some(Effect::Sign(..))), is_packed, "severity {severity}");
     }
 }
+
+#[test]
+fn critical_event_of_a_peer_is_urgent_until_a_block_names_it() {
+    let mut node = Driver::new();
+    let [ordinary, critical] = [(1, 4), (2, 6)].map(|(seq, severity)| {
+        let item = node.registry.check(small_event(&test_sensor(), seq, severity)).unwrap();
+        node.registry.batch(1, seq, 1000, vec![item])
+    });
+    node.push(&ordinary);
+    assert!(!node.wait(0).iter().any(|effect| matches!(effect, Effect::Urgent(_))));
+    node.push(&critical);
+    assert!(node.wait(0).iter().any(|effect| matches!(effect, Effect::Urgent(true))));
+    node.run(Input::Fetch(node.block(1001, &[&critical]), None));
+    assert!(node.wait(0).iter().any(|effect| matches!(effect, Effect::Urgent(false))));
+}

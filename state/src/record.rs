@@ -119,7 +119,7 @@ impl RecordFile {
     }
 
     /// Writes `bytes` at `offset` and returns after they are on disk. After an I/O error, every later call
-    /// fails. Only after [`StateError::Full`] may the caller write the same slot again.
+    /// fails. Only after [`StateError::Full`] may the caller repeat the write.
     pub fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<(), StateError> {
         if let Some(cause) = &self.poison {
             return Err(StateError::Poisoned { store: NAME, cause: cause.clone() });
@@ -130,7 +130,7 @@ impl RecordFile {
             RECORD_BYTES_MAX,
         )?;
         let synced = match self.write_slot(offset, bytes) {
-            // No sync has failed, so the kernel has dropped no page, and the other slot is untouched.
+            // No sync has failed, so the kernel has dropped no page, and the synced pages are untouched.
             Err(cause) if cause.kind() == io::ErrorKind::StorageFull => {
                 return Err(StateError::Full { store: NAME });
             }
@@ -189,7 +189,7 @@ fn check_unused(directory: &Path) -> Result<(), StateError> {
 }
 
 /// Opens and syncs the record file. A killed process may have written the newest record without syncing it.
-/// The next write overwrites the older slot, so the newest record must be durable first.
+/// The next write builds on the newest record, so that record must be durable first.
 fn open_synced(directory: &Path) -> io::Result<File> {
     let file = open_record(directory)?;
     if failpoints::sync_enabled(SyncKind::Found) {

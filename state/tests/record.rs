@@ -29,7 +29,7 @@ fn record(generation: u64) -> SafetyRecord {
 fn write(file: &mut RecordFile, writer: &mut Writer, generation: u64) {
     let slot = writer.write(&record(generation));
     file.write(slot.offset, &slot.bytes).unwrap();
-    writer.synced();
+    writer.synced(slot);
 }
 
 fn generation(bytes: &[u8]) -> Option<u64> {
@@ -60,7 +60,6 @@ fn torn_write_leaves_previous_record() {
     assert_eq!(generation(&fs::read(&path).unwrap()), Some(5));
 
     let torn = writer.write(&record(6));
-    // After its first eight bytes, the new header differs from the header already in the slot.
     for kept in [0, 1, 13, 40, 55] {
         let mut bytes = fs::read(&path).unwrap();
         bytes.resize(2 * SLOT_BYTES, 0);
@@ -75,12 +74,11 @@ fn corrupt_newest_record_is_never_returned() {
     RecordFile::create(dir.path(), &owner()).unwrap();
     let (mut file, _) = RecordFile::open(dir.path(), &owner()).unwrap();
     let mut writer = Writer::default();
-    (1..=2).for_each(|number| write(&mut file, &mut writer, number));
+    write(&mut file, &mut writer, 1);
+    let newest = writer.write(&record(2));
+    write(&mut file, &mut writer, 2);
     let (_, valid) = RecordFile::open(dir.path(), &owner()).unwrap();
-    let slot = writer.write(&record(2));
-    // The newest record is in the slot that the next write does not use.
-    let newest = SLOT_BYTES - slot.offset;
-    for byte in newest..newest + slot.bytes.len() {
+    for byte in newest.offset..newest.offset + newest.bytes.len() {
         let mut bytes = valid.bytes.clone();
         bytes[byte] ^= 0x10;
         let found = generation(&bytes);

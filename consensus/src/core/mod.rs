@@ -163,6 +163,7 @@ impl Core {
             Input::Signed(signed) => self.on_signed(*signed),
             Input::Persisted(generation) => self.on_persisted(generation),
             Input::PayloadAvailable(work) => self.on_payload_available(work),
+            Input::Urgent(is_urgent) => self.pace.is_urgent = is_urgent,
             Input::Unsettled(unsettled) => self.unsettled = unsettled,
             Input::Load(load) => self.pace.on_load(load),
             Input::Built(epoch, view, batches) => self.on_built(epoch, view, batches),

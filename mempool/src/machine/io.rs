@@ -193,6 +193,8 @@ pub enum Effect {
     Built(Epoch, View, Vec<BatchRef>),
     /// Tell consensus whether the pool has anything to order (R13).
     PayloadAvailable(bool),
+    /// Tell consensus whether a batch with a critical event waits for a block (R13).
+    Urgent(bool),
     /// Tell the executor that a batch of a decided block is on disk.
     WakeExecutor,
 }

@@ -115,6 +115,8 @@ pub struct BatchMachine {
     accused: BTreeSet<(ValidatorIndex, Epoch)>,
     /// The last value of [`Effect::PayloadAvailable`].
     payload_announced: bool,
+    /// The last value of [`Effect::Urgent`].
+    urgent_announced: bool,
     /// Whether a batch has entered the pool since the last poll. Consensus is then notified again.
     has_new_batch: bool,
 
@@ -147,6 +149,7 @@ impl BatchMachine {
             signing: Vec::new(),
             accused: BTreeSet::new(),
             payload_announced: false,
+            urgent_announced: false,
             has_new_batch: false,
             now: start.now,
             next_tick: later(start.now, TICK_US),
@@ -322,6 +325,10 @@ impl BatchMachine {
             self.effects.extend(self.pool.due_resends(self.now).into_iter().map(Effect::Resend));
         }
         self.effects.extend(self.pool.take_dropped().into_iter().map(Effect::Dropped));
+        let is_urgent = self.pool.is_urgent();
+        if std::mem::replace(&mut self.urgent_announced, is_urgent) != is_urgent {
+            self.effects.push(Effect::Urgent(is_urgent));
+        }
         let has_payload = self.pool.has_payload(&self.pool.next_block());
         let has_new_batch = std::mem::take(&mut self.has_new_batch);
         if has_payload != self.payload_announced || (has_payload && has_new_batch) {

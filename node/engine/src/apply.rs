@@ -34,6 +34,14 @@ use crate::timed::TimedBlock;
 
 /// The thread prunes after the next commit, or after 5 ms without a message.
 const PRUNE_PAUSE: Duration = Duration::from_millis(5);
+/// The outcomes of an item that was decided before.
+const REPLAYS: [Code; 5] = [
+    Code::EventSeqUsed,
+    Code::GovernanceRepeated,
+    Code::RedriveRepeated,
+    Code::EvidenceRepeated,
+    Code::AgentRepeated,
+];
 
 /// The state of the `apply` thread.
 pub(crate) struct Applier {
@@ -198,6 +206,7 @@ impl Applier {
         let metrics = &self.shared.metrics;
         metrics.state_sync.observe(begin.elapsed().as_secs_f64());
         metrics.applied.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
+        self.count_replays(&block, &applied);
         metrics.items.inc_by(applied.items.len() as u64);
         metrics.events.inc_by(applied.items.iter().filter(|item| item.search_keys.is_some()).count() as u64);
         metrics.evicted.inc_by(applied.evicted);
@@ -218,6 +227,18 @@ impl Applier {
         self.shared.mempool.send(MempoolMsg::Applied(block, Box::new(timed)));
         self.shared.consensus.send(Input::Committed(height).into());
         self.prune();
+    }
+
+    /// Counts the repeated items of a block for the author of each batch. An author's series begins with its first batch.
+    fn count_replays(&self, block: &Block, applied: &Applied) {
+        let replays = REPLAYS.map(Code::number);
+        for items in applied.items.chunk_by(|a, b| a.batch == b.batch) {
+            let Some(batch) = items.first().and_then(|item| block.batches.get(item.batch as usize)) else {
+                continue;
+            };
+            let count = items.iter().filter(|item| replays.contains(&item.outcome)).count();
+            self.shared.metrics.replayed.with_label_values(&[&batch.author.to_string()]).inc_by(count as u64);
+        }
     }
 
     fn prune(&mut self) {

@@ -359,7 +359,7 @@ impl ConsensusTask {
             return;
         }
         self.shared.metrics.record_sync.observe(begin.elapsed().as_secs_f64());
-        self.writer.synced();
+        self.writer.synced(slot);
         self.shared.synced.store(record.generation.0, Ordering::Release);
         self.local_inputs.push_back(Input::Persisted(record.generation));
     }

@@ -22,6 +22,7 @@ pub(crate) struct Metrics {
     pub(crate) certified: IntGauge,
     pub(crate) items: IntCounter,
     pub(crate) events: IntCounter,
+    pub(crate) replayed: IntCounterVec,
     pub(crate) evicted: IntCounter,
     pub(crate) left_out: IntCounter,
     pub(crate) pins: IntGauge,
@@ -58,6 +59,8 @@ impl Metrics {
             register(registry, Histogram::with_opts(options.buckets(SECONDS.to_vec())))
         };
         let refused = options("refused_total", "Refused messages and submissions, by kind and code");
+        let replayed =
+            options("replayed_total", "Items that were decided before, by the author of their batch");
         let dropped = options("dropped_total", "Items dropped by a full queue");
         let depth = options("queue_depth", "Queued items, by queue");
         let pool = options("pool", "Contents of the mempool");
@@ -75,6 +78,7 @@ impl Metrics {
             certified: gauge("certified_height", "Newest certified height")?,
             items: counter("items_total", "Items decided and applied")?,
             events: counter("events_total", "Events with a final outcome, without duplicates")?,
+            replayed: register(registry, IntCounterVec::new(replayed, &["author"]))?,
             evicted: counter("scores_evicted_total", "Scores deleted because their tenant had too many")?,
             left_out: counter("rules_left_out_total", "Automatic rules for which their scope had no room")?,
             pins: gauge("snapshot_pins", "Versions of the state that are kept for joining peers")?,

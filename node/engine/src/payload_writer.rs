@@ -1,6 +1,6 @@
 //! The `payload_writer` thread, the only thread that writes blocks, batches and certificates.
 //!
-//! The thread holds batches and certificates back for at most 50 ms, so that they share one sync with the next block.
+//! The thread holds batches and certificates back for at most 75 ms, so that they share one sync with the next block.
 //! A batch that a block needs, or an epoch change, starts the write at once. A crash loses the held data.
 //! The threads that wait for a write are notified only after the sync.
 
@@ -19,9 +19,9 @@ use crate::shared::Shared;
 /// A write stops growing at 16 MiB, the batches of one full block, which bounds the delay of the waiting
 /// threads.
 const WRITE_BYTES: usize = 16 * 1024 * 1024;
-/// A write is held back for at most 50 ms, which covers the shorter paces. At a longer pace, the early write of large
+/// A write is held back for at most 75 ms, which covers the steady pace. At a longer pace, the early write of large
 /// batches shortens the write for which the vote waits.
-const DELAY_MAX: Duration = Duration::from_millis(50);
+const DELAY_MAX: Duration = Duration::from_millis(75);
 
 /// The contents of the next write.
 #[derive(Default)]

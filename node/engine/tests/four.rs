@@ -130,6 +130,7 @@ fn each_event_of_overlapping_bundles_gets_its_outcome_and_takes_effect_once() {
         assert!(submit(&all).await.is_empty(), "all events are known");
         let metrics = || prometheus::TextEncoder::new().encode_to_string(&cluster.metrics.gather()).unwrap();
         cluster.poll_until(|| metrics().contains("cybermesh_engine_finality_seconds_count 9\n")).await;
+        assert!(metrics().contains("cybermesh_engine_replayed_total{author=\"3\"} 2\n"), "{}", metrics());
     });
 }
 

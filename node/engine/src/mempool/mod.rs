@@ -215,6 +215,7 @@ impl MempoolTask {
             Effect::PayloadAvailable(any) => {
                 shared.consensus.send(ConsensusInput::PayloadAvailable(any).into())
             }
+            Effect::Urgent(is_urgent) => shared.consensus.send(ConsensusInput::Urgent(is_urgent).into()),
             Effect::WakeExecutor => shared.apply.send(ApplyMsg::PayloadStored),
         }
         None

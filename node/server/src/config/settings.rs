@@ -221,6 +221,9 @@ settings! {
     core: Core {
         /// The base timeout of a view, counted from the moment that payload is pending, in ms.
         base_ms: Bounded<50, 60_000> = "400";
+        /// The time between blocks under steady load, in ms; at most a quarter of `base_ms` takes effect. A longer
+        /// time saves CPU time and disk writes. Critical events and events on a quiet chain do not wait for it.
+        pace_ms: Bounded<20, 100> = "50";
         /// The timeout of an idle view, in ms. The value must exceed `idle_block_ms` plus
         /// `settling_block_ms`.
         base_idle_ms: Bounded<100, 600_000> = "15000";
@@ -327,6 +330,7 @@ impl Core {
             settling_block: ms(self.settling_block_ms.get()),
             // A leader with pending work must propose well before its view ends.
             busy_block: defaults.busy_block.min(ms(self.base_ms.get() / 4)),
+            pace_steady: ms(self.pace_ms.get()),
             resend: ms(self.resend_ms.get()),
             heartbeat: ms(self.heartbeat_ms.get()),
             anchor_lag: u64::from(anchor_lag),

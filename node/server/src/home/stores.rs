@@ -7,7 +7,7 @@ use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cybermesh_consensus::record::{Slot, Writer, slots};
+use cybermesh_consensus::record::Writer;
 use cybermesh_engine::Rebuild;
 use cybermesh_executor::genesis::GenesisState;
 use cybermesh_proto::Code;
@@ -216,7 +216,7 @@ fn check_formats(data: &Data, owner: &Owner) -> Result<(), SetupError> {
 
 /// Refuses a safety record that a newer program has written.
 fn check_record_format(folder: &Path, found: &FoundRecord) -> Result<(), SetupError> {
-    if !slots(&found.bytes).contains(&Slot::TooNew) {
+    if !Writer::is_too_new(&found.bytes) {
         return Ok(());
     }
     let what = format!("{} is of a newer program", folder.display());

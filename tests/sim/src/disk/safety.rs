@@ -9,12 +9,12 @@ use cybermesh_consensus::{Generation, SafetyRecord, StoredRecord};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::planted::{Fault, planted};
 
-/// The two slots of the safety record, and the writes to them.
+/// The newest two safety records, and the writes that follow them.
 #[derive(Clone, Debug)]
 pub struct SafetyFile {
     /// The first-boot marker, which exists from `init` until the first record is synced.
     marker: bool,
-    /// The record in the slot that is overwritten next.
+    /// The record before `synced`.
     older: Option<Box<SafetyRecord>>,
     /// The newest record whose sync has returned.
     synced: Option<Box<SafetyRecord>>,
@@ -26,13 +26,11 @@ pub struct SafetyFile {
     requested: Generation,
     /// The newest generation that was ever synced, which the disk must not lose.
     durable: Generation,
-    /// The record that the disk may contain instead of `synced`, if a killed process did not sync its last
-    /// write.
-    unsynced: Option<Older>,
+    /// Whether the disk may lack `synced`, because a killed process did not sync its last write.
+    unsynced: bool,
+    /// Whether a power cut has left a record that was never written, such as one that counts as lost.
+    damaged: bool,
 }
-
-/// The previous content of a slot.
-type Older = Option<Box<SafetyRecord>>;
 
 fn perform(file: &mut [u8], write: &SlotWrite) {
     file[write.offset..write.offset + write.bytes.len()].copy_from_slice(&write.bytes);
@@ -64,7 +62,8 @@ impl Default for SafetyFile {
             waiting: None,
             requested: Generation::default(),
             durable: Generation::default(),
-            unsynced: None,
+            unsynced: false,
+            damaged: false,
         }
     }
 }
@@ -93,7 +92,7 @@ impl SafetyFile {
         let record = self.writing.take()?;
         let generation = record.generation;
         self.durable = self.durable.max(generation);
-        self.unsynced = None;
+        self.unsynced = false;
         self.older = self.synced.replace(record);
         self.marker = false;
         self.writing = self.waiting.take();
@@ -137,7 +136,7 @@ impl SafetyFile {
     pub fn kill(&mut self) {
         self.waiting = None;
         if let Some(record) = self.writing.take() {
-            self.unsynced = Some(self.older.take());
+            self.unsynced = true;
             self.older = self.synced.replace(record);
         }
     }
@@ -145,14 +144,14 @@ impl SafetyFile {
     /// Opens the file and syncs its content.
     pub fn open(&mut self) {
         if !planted(Fault::FoundNotSynced) {
-            self.unsynced = None;
+            self.unsynced = false;
         }
     }
 
     /// Whether a record that was synced is gone.
     #[must_use]
     pub fn lost_synced_record(&self) -> bool {
-        self.generation() < self.durable
+        self.damaged || self.generation() < self.durable
     }
 
     /// Whether a record is being written.
@@ -161,26 +160,29 @@ impl SafetyFile {
         self.writing.is_some()
     }
 
-    /// Simulates a power cut, which may tear the slot that is being written.
+    /// Simulates a power cut, which may tear the current write.
     pub fn crash(&mut self, rng: &mut Rng) -> u64 {
         self.waiting = None;
         let writing = self.writing.take();
-        match self.unsynced.take().filter(|_| rng.below(2) == 0) {
-            Some(on_disk) => self.synced = on_disk,
-            None if writing.is_none() => return 0,
-            None => {}
+        let loses_unsynced = std::mem::take(&mut self.unsynced) && rng.below(2) == 0;
+        if !loses_unsynced && writing.is_none() {
+            return 0;
         }
         let (mut file, mut writer) = (vec![0; FILE_BYTES], Writer::default());
-        for slot in [&self.older, &self.synced] {
-            if let Some(record) = slot {
-                perform(&mut file, &writer.write(record));
+        for (record, is_on_disk) in [(&self.older, true), (&self.synced, !loses_unsynced)] {
+            let Some(record) = record else { continue };
+            let write = writer.write(record);
+            if is_on_disk {
+                perform(&mut file, &write);
             }
-            writer.synced();
+            writer.synced(write);
         }
-        if let Some(record) = writing {
-            perform(&mut file, &torn(writer.write(&record), rng));
+        if let Some(record) = &writing {
+            perform(&mut file, &torn(writer.write(record), rng));
         }
-        self.synced = Writer::open(&file).0;
+        let found = Writer::open(&file).0;
+        self.damaged |= ![&self.older, &self.synced, &writing].contains(&&found);
+        self.synced = found;
         self.marker &= self.synced.is_none();
         1
     }

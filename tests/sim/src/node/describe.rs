@@ -30,6 +30,7 @@ pub(super) fn input(input: &Input) -> String {
         | Input::Committed(_)
         | Input::EpochChangeStored
         | Input::Unsettled(_)
+        | Input::Urgent(_)
         | Input::Load(_)
         | Input::Failed(_) => format!("<- {input:?}"),
     }

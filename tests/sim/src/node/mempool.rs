@@ -215,6 +215,7 @@ impl Node {
                     self.notify_core(env, ConsensusInput::Unsettled(unsettled));
                 }
             }
+            Effect::Urgent(is_urgent) => self.notify_core(env, ConsensusInput::Urgent(is_urgent)),
             Effect::WakeExecutor => self.later(env, 1, Work::WakeExecutor),
             Effect::Admitted(_) | Effect::Dropped(_) | Effect::Cache(..) | Effect::BlockRefused(..) => {}
         }

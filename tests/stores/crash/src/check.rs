@@ -7,6 +7,7 @@
 
 use std::path::Path;
 
+use cybermesh_consensus::record::RecordState;
 use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
@@ -54,6 +55,8 @@ pub fn check(directory: &Path, seed: u64, acks: &Acks) -> Result<Acks, CrashErro
 fn record(stores: &Stores, acks: &Acks) -> Result<(), CrashError> {
     let generation = stores.generation();
     let found = generation.unwrap_or(0);
+    let is_intact = stores.found.as_ref().is_none_or(|record| record.state == RecordState::Intact);
+    ensure(is_intact, || "the safety record lacks a write on which a later write builds".to_owned())?;
     ensure(found >= acks.record, || {
         format!("the safety record has generation {found}, but {} was acknowledged", acks.record)
     })?;

@@ -102,7 +102,7 @@ fn vote(stores: &mut Stores, generation: u64, height: u64) -> Result<u64, CrashE
         .ok_or_else(|| CrashError::Violation("cannot build a safety record".to_owned()))?;
     let slot = stores.writer.write(&record);
     stores.file.write(slot.offset, &slot.bytes)?;
-    stores.writer.synced();
+    stores.writer.synced(slot);
     print_ack(Ack::Record(next))?;
     Ok(next)
 }

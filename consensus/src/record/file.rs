@@ -1,0 +1,198 @@
+//! The file format of the safety record.
+//!
+//! The file has two slots, and each slot is a log of writes. The first write of a slot contains a whole record. A
+//! later write contains only its difference from the previous record, so a certificate is not written again. A write
+//! that does not fit begins the other slot. Each write begins a new page, and each page has a header:
+//!
+//! ```text
+//!   0          32       64           72       80          88 … 4096
+//!   checksum   digest   generation   synced   remaining   a part of the delta
+//! ```
+//!
+//! Numbers are little-endian, and hashes are SHA-256. The checksum covers the page's offset and the rest of the page.
+//! The digest covers the whole record and the previous digest of the slot, so a stale write never continues a log.
+//! Peers choose some bytes of a record, but those bytes never stand in the place of a header.
+//!
+//! # Disk model
+//!
+//! The disk may lose or tear an unsynced write, but only within the pages being written. [`Writer::open`] then returns
+//! the newest synced record or a later record, and never a damaged record. Before each write, the driver must have
+//! synced the previous write and the bytes that it passed to [`Writer::open`].
+//!
+//! The file alone cannot reveal a rollback or the corruption of the newest write. The synced generation in the state
+//! store and the peers' copies of this node's statements detect both cases (R15). Later pages reveal the corruption of
+//! an earlier write, and the record then counts as lost.
+
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::wire::{Wire as _, decode_canonical, encode_canonical};
+
+use super::{Generation, RecordState, SafetyRecord, delta};
+
+/// The size of a slot, which fits the largest record and its headers.
+pub const SLOT_BYTES: usize = 1024 * 1024;
+/// The size of the file.
+pub const FILE_BYTES: usize = 2 * SLOT_BYTES;
+/// The unit in which the kernel writes. Two writes never share a page.
+pub const PAGE_BYTES: usize = 4096;
+/// The bytes of a page after its header.
+const PART_BYTES: usize = PAGE_BYTES - 88;
+
+/// A write that the driver must perform and sync.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SlotWrite {
+    /// The file offset, in bytes.
+    pub offset: usize,
+    /// The pages, of which the last may be short.
+    pub bytes: Vec<u8>,
+    next: Writer,
+}
+
+/// The end of the log with the newest synced record.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Writer {
+    /// The file offset of the slot.
+    slot: usize,
+    /// The file offset of the first page after the log.
+    end: usize,
+    generation: Generation,
+    digest: [u8; 32],
+    /// The encoded record, which is empty at the beginning of a slot.
+    record: Vec<u8>,
+}
+
+impl Writer {
+    /// Returns the newest valid record of a file, if any, and a writer. Without a record, the marker next to
+    /// the file distinguishes a first start from a lost record.
+    #[must_use]
+    pub fn open(file: &[u8]) -> (Option<Box<SafetyRecord>>, Self) {
+        let mut writer = Self::newest(file);
+        let Ok(mut record) = decode_canonical::<SafetyRecord>(&writer.record) else { return (None, writer) };
+
+        for page in (0..FILE_BYTES).step_by(PAGE_BYTES).filter_map(|offset| Page::read(file, offset)) {
+            // R15: a later record was synced, so this node may have sent statements that `record` does not cover.
+            if page.synced > writer.generation {
+                record.state = RecordState::Lost;
+                record.generation = record.generation.max(page.generation);
+            }
+        }
+        writer.generation = record.generation;
+        (Some(Box::new(record)), writer)
+    }
+
+    /// Returns whether the newest record is complete, but in a format that this program cannot read. The driver must
+    /// not start, because it would replace the record.
+    #[must_use]
+    pub fn is_too_new(file: &[u8]) -> bool {
+        let record = Self::newest(file).record;
+        !record.is_empty() && decode_canonical::<SafetyRecord>(&record).is_err()
+    }
+
+    /// Returns the write that stores `record`. The write touches no page that the newest synced record needs.
+    #[must_use]
+    pub fn write(&self, record: &SafetyRecord) -> SlotWrite {
+        let write = self.append(record);
+        if write.next.end <= self.slot.saturating_add(SLOT_BYTES) {
+            return write;
+        }
+        Self { generation: self.generation, ..Self::empty(self.slot ^ SLOT_BYTES) }.append(record)
+    }
+
+    /// Records that a write is synced.
+    pub fn synced(&mut self, write: SlotWrite) {
+        *self = write.next;
+    }
+
+    fn empty(slot: usize) -> Self {
+        Self { slot, end: slot, ..Self::default() }
+    }
+
+    fn append(&self, record: &SafetyRecord) -> SlotWrite {
+        let generation = record.generation;
+        let record = encode_canonical(record);
+        let digest = self.digest_of(&record);
+        let delta = delta::encode(&self.record, &record);
+
+        let mut bytes = Vec::new();
+        let mut end = self.end;
+        let mut remaining = delta.len();
+        for part in delta.chunks(PART_BYTES) {
+            bytes.extend(Page { digest, generation, synced: self.generation, remaining, part }.encode(end));
+            remaining = remaining.saturating_sub(part.len());
+            end = end.saturating_add(PAGE_BYTES);
+        }
+        SlotWrite { offset: self.end, bytes, next: Self { slot: self.slot, end, generation, digest, record } }
+    }
+
+    fn digest_of(&self, record: &[u8]) -> [u8; 32] {
+        *sha256(&[&self.digest, record]).as_bytes()
+    }
+
+    /// Reads both logs, and returns the end of the newer log.
+    fn newest(file: &[u8]) -> Self {
+        let mut newest = Self::default();
+        for mut log in [0, SLOT_BYTES].map(Self::empty) {
+            while let Some(next) = log.read_next(file) {
+                log = next;
+            }
+            if !log.record.is_empty() && log.generation >= newest.generation {
+                newest = log;
+            }
+        }
+        newest
+    }
+
+    /// Reads the write that continues this log, if that write is complete.
+    fn read_next(&self, file: &[u8]) -> Option<Self> {
+        let Page { digest, generation, remaining, .. } = Page::read(file, self.end)?;
+        let mut delta = Vec::new();
+        let mut end = self.end;
+        while delta.len() < remaining {
+            delta.extend(Page::read(file, end)?.part);
+            end = end.checked_add(PAGE_BYTES)?;
+        }
+
+        let record = delta::apply(&self.record, &delta, SafetyRecord::BYTES_MAX)?;
+        if self.digest_of(&record) != digest {
+            return None;
+        }
+        Some(Self { slot: self.slot, end, generation, digest, record })
+    }
+}
+
+/// One page of a write.
+struct Page<'a> {
+    digest: [u8; 32],
+    generation: Generation,
+    /// The newest generation that was synced before this write began.
+    synced: Generation,
+    /// The bytes of the delta in this page and the later pages.
+    remaining: usize,
+    part: &'a [u8],
+}
+
+impl<'a> Page<'a> {
+    fn encode(&self, offset: usize) -> Vec<u8> {
+        let numbers = [self.generation.0, self.synced.0, self.remaining as u64].map(u64::to_le_bytes);
+        let content = [&self.digest, numbers.as_flattened(), self.part].concat();
+        let checksum = sha256(&[&(offset as u64).to_le_bytes(), &content]);
+        [checksum.as_bytes().as_slice(), &content].concat()
+    }
+
+    /// Returns the page at `offset` if its checksum is right.
+    fn read(file: &'a [u8], offset: usize) -> Option<Self> {
+        let bytes = file.get(offset..)?;
+        let (digest, rest) = bytes.get(32..)?.split_first_chunk()?;
+        let (generation, rest) = rest.split_first_chunk()?;
+        let (synced, rest) = rest.split_first_chunk()?;
+        let (remaining, rest) = rest.split_first_chunk()?;
+        let remaining = usize::try_from(u64::from_le_bytes(*remaining)).ok()?;
+        let page = Self {
+            digest: *digest,
+            generation: Generation(u64::from_le_bytes(*generation)),
+            synced: Generation(u64::from_le_bytes(*synced)),
+            remaining,
+            part: rest.get(..remaining.min(PART_BYTES))?,
+        };
+        (remaining > 0 && bytes.starts_with(&page.encode(offset))).then_some(page)
+    }
+}
