@@ -3,6 +3,7 @@
 mod agent_faults;
 mod agents;
 mod backups;
+mod bench;
 mod corrections;
 mod dead_letters;
 mod encryption;

@@ -1,11 +1,13 @@
 """Measures latency, CPU time and the highest rates of four replicas on this machine.
 
-    python speed.py [--runs 1] [--seconds 60] [--stored 1000000] PROGRAM [PROGRAM ...]
+    python speed.py [--runs 1] [--seconds 60] [--stored 1000000] [--bus none|kafka] PROGRAM [PROGRAM ...]
 
 Each run starts a new cluster without Kafka for each program, and stores the subjects with `cybermesh bench`. The measured
 events have hybrid signatures, come from four producers of one tenant, and follow Zipf's law over these subjects. The ready
 policies are on, and the nodes prune. The programs take their rounds in turn, so that a change in the machine's load affects
 all alike. The table shows medians. `make bench ONLY=speed` runs this script, with tests/support on PYTHONPATH.
+
+The run then gives each program an empty cluster with four bridges and Apache Kafka, and measures with `bench --broker`.
 """
 
 import argparse
@@ -21,12 +23,15 @@ from pathlib import Path
 from statistics import median
 
 from clusters import Nodes
-from support import open_url
+from support import Process, free_port, open_url, run
 
 BUNDLE = 64
+BUSES = ["none", "kafka"]
 # The searches for the highest rate start at these rates, and end once they know the rate to 5 %.
 SINGLE_FROM, BUNDLED_FROM, PRECISION = 2000, 5000, 0.05
+KAFKA_SINGLE_FROM, KAFKA_BUNDLED_FROM = 300, 2000
 PROBE_SECONDS = 6
+KAFKA_SCRIPT = Path(__file__).resolve().parents[2] / "scripts/kafka.sh"
 SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", "payload", "state")]
 HEIGHT = "cybermesh_engine_certified_height"
 OLDEST = 'cybermesh_storage_oldest_height{window="blocks"}'
@@ -42,26 +47,56 @@ PRUNE_ROUNDS_MAX = 60
 class AnyNodes(Nodes):
     """The nodes of a program of any age, whose answers may differ."""
 
+    bench_options = ()
+
     def wait_until_ready(self) -> None:
         for name, node in zip(self.names, self.nodes):
-            command = [self.program, "health", "--home", self.home / name]
-            node.until("the node is ready", lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0)
+            self.wait_until_healthy(node, "--home", self.home / name)
+
+    def wait_until_healthy(self, process: Process, *options) -> None:
+        command = [self.program, "health", *options]
+        process.until("it is ready", lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0)
 
 
-def read_metrics(cluster: Nodes) -> dict[str, str]:
+class KafkaNodes(AnyNodes):
+    """Running nodes with a broker, and a bridge for each node as a process of its own."""
+
+    def __init__(self, program: str, folder: Path, stack: ExitStack):
+        # Linux shares the cores among sessions, so the broker gets its own, as each node does.
+        run([KAFKA_SCRIPT, "start", folder / "kafka"], start_new_session=True)
+        stack.callback(run, [KAFKA_SCRIPT, "stop", folder / "kafka"])
+        self.bench_options = ("--broker", (folder / "kafka/bootstrap").read_text().strip())
+
+        super().__init__(program, folder / "cluster", folder, stack, False, OPTIONS)
+        # A node that has this setting serves only the bridge that it names.
+        names_bridge = "bridge_apart" in run([program, "bridge", "--help"])
+        self.restart(*(["kafka.bridge_apart=key:bridge"] if names_bridge else []))
+
+        grant = ("--role", "bridge", "--tenant", "*", "--clearance", "any")
+        self.cli("auth", "register", "bridge", *grant, "--out", folder / "bridge", *self.administrators)
+        self.bridges = []
+        for name in self.names:
+            metrics = f"127.0.0.1:{free_port()}"
+            command = [program, "bridge", "--node", name, "--metrics", metrics, *self.bench_options]
+            bridge = Process(folder / f"bridge-{name}.log", command, env={"CYBERMESH_HOME": str(folder / "bridge")})
+            self.bridges.append(stack.enter_context(bridge))
+            self.wait_until_healthy(bridge, "--metrics", metrics)
+
+
+def read_metrics(cluster: AnyNodes) -> dict[str, str]:
     """Returns the metrics of the first node."""
     admin = cluster.endpoints["nodes"][0]["admin"]
     with open_url(f"http://{admin}/metrics") as answer:
         return dict(line.rsplit(" ", 1) for line in answer.read().decode().splitlines() if line)
 
 
-def counters(cluster: Nodes) -> tuple[float, float]:
+def counters(cluster: AnyNodes) -> tuple[float, float]:
     """Returns the certified height and the number of syncs of the first node."""
     metrics = read_metrics(cluster)
     return float(metrics[HEIGHT]), sum(float(metrics[name]) for name in SYNCS)
 
 
-def usage(cluster: Nodes) -> tuple[float, float]:
+def usage(cluster: AnyNodes) -> tuple[float, float]:
     """Returns the CPU time in µs and the written bytes of the average node."""
     ticks = written = 0
     for node in cluster.nodes:
@@ -71,10 +106,11 @@ def usage(cluster: Nodes) -> tuple[float, float]:
     return ticks * 10_000 / len(cluster.nodes), written / len(cluster.nodes)
 
 
-def bench(cluster: Nodes, rate: int, seconds: int, subjects: str, bundle: int | None) -> dict:
+def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int | None) -> dict:
     """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which."""
     command = [cluster.program, "bench", "--output", "json", "--rate", rate, "--seconds", seconds, "--subjects", subjects]
     command += ["--bundle", bundle] if bundle else []
+    command += cluster.bench_options
     before = usage(cluster)
     variables = {"CYBERMESH_HOME": str(cluster.home)}
     done = subprocess.run(list(map(str, command)), env=variables, capture_output=True, text=True, check=False)
@@ -89,7 +125,7 @@ def bench(cluster: Nodes, rate: int, seconds: int, subjects: str, bundle: int | 
     return row | {"kept": done.returncode == 0}
 
 
-def fill(cluster: Nodes, stored: int):
+def fill(cluster: AnyNodes, stored: int):
     """Stores at least `stored` subjects, and goes on until the first node has begun to prune."""
     rate = BUNDLED_FROM
     while stored > 0:
@@ -104,7 +140,7 @@ def fill(cluster: Nodes, stored: int):
     sys.exit(f"{cluster.program} does not prune")
 
 
-def steady(cluster: Nodes, figures: dict, at: str, rate: int, seconds: int, subjects: str, bundle: int | None):
+def steady(cluster: AnyNodes, figures: dict, at: str, rate: int, seconds: int, subjects: str, bundle: int | None):
     """Adds the figures of one round at a fixed rate."""
     before = counters(cluster)
     result = bench(cluster, rate, seconds, subjects, bundle)
@@ -118,10 +154,10 @@ def steady(cluster: Nodes, figures: dict, at: str, rate: int, seconds: int, subj
     yield
 
 
-def highest(cluster: Nodes, figures: dict, name: str, seconds: int, subjects: str, bundle: int):
+def highest(cluster: AnyNodes, figures: dict, name: str, seconds: int, subjects: str, bundle: int, rate: int):
     """Adds the highest rate with a p99 below 1 s. Short rounds raise the rate by half until one fails, and then bisect.
     Only a round of full length counts, so the rate then falls until such a round is kept."""
-    kept, failed, rate = 0, None, BUNDLED_FROM if bundle > 1 else SINGLE_FROM
+    kept, failed = 0, None
     while failed is None or failed - kept > max(failed * PRECISION, 50):
         if bench(cluster, rate, min(seconds, PROBE_SECONDS), subjects, bundle)["kept"]:
             kept = rate
@@ -136,14 +172,14 @@ def highest(cluster: Nodes, figures: dict, name: str, seconds: int, subjects: st
     figures[f"CPU per event and replica at the highest rate {name}, µs"] = result["us"] if kept else 0.0
 
 
-def add_counting(cluster: Nodes):
+def add_counting(cluster: AnyNodes):
     """Adds a clause that counts every event."""
     (file := cluster.home / "counting.yaml").write_text(COUNTING)
     cluster.cli("policy", "add", file, *cluster.administrators)
     yield
 
 
-def measurements(cluster: Nodes, figures: dict, seconds: int, stored: int) -> list:
+def measurements(cluster: AnyNodes, figures: dict, seconds: int, stored: int) -> list:
     """Returns generators that yield after each round. New subjects come last, because they evict the others."""
     zipf = f"zipf:{stored}"
     return [
@@ -151,21 +187,35 @@ def measurements(cluster: Nodes, figures: dict, seconds: int, stored: int) -> li
         steady(cluster, figures, "at 1,000 events/s, bundled as they come", 1000, seconds, zipf, None),
         steady(cluster, figures, "at 4,000 events/s", 4000, seconds, zipf, BUNDLE),
         steady(cluster, figures, "at 4,000 events/s about 1,000 subjects", 4000, seconds, "uniform:1000", BUNDLE),
-        highest(cluster, figures, "of single events", seconds, zipf, 1),
-        highest(cluster, figures, f"in bundles of {BUNDLE}", seconds, zipf, BUNDLE),
+        highest(cluster, figures, "of single events", seconds, zipf, 1, SINGLE_FROM),
+        highest(cluster, figures, f"in bundles of {BUNDLE}", seconds, zipf, BUNDLE, BUNDLED_FROM),
         add_counting(cluster),
-        highest(cluster, figures, "with a clause that counts every event", seconds, zipf, BUNDLE),
-        highest(cluster, figures, "with that clause and only new subjects", seconds, "new", BUNDLE),
+        highest(cluster, figures, "with a clause that counts every event", seconds, zipf, BUNDLE, BUNDLED_FROM),
+        highest(cluster, figures, "with that clause and only new subjects", seconds, "new", BUNDLE, BUNDLED_FROM),
     ]
 
 
-def measure(programs: list[str], seconds: int, stored: int) -> list[dict[str, float]]:
+def kafka_measurements(cluster: KafkaNodes, figures: dict, seconds: int, stored: int) -> list:
+    """Warms up the broker's JVM, and returns the generators of the rounds through Kafka."""
+    zipf = f"zipf:{stored}"
+    bench(cluster, 200, PROBE_SECONDS, zipf, 1)
+    return [
+        steady(cluster, figures, "at 200 single events/s through Kafka", 200, seconds, zipf, 1),
+        highest(cluster, figures, "of single events through Kafka", seconds, zipf, 1, KAFKA_SINGLE_FROM),
+        highest(cluster, figures, f"in bundles of {BUNDLE} through Kafka", seconds, zipf, BUNDLE, KAFKA_BUNDLED_FROM),
+    ]
+
+
+def measure(programs: list[str], bus: str, seconds: int, stored: int) -> list[dict[str, float]]:
     """Returns the figures of one run for each program, by their row in the table."""
     figures = [{} for _ in programs]
     with ExitStack() as stack:
         plans = []
         for program, own in zip(programs, figures):
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            if bus == "kafka":
+                plans.append(kafka_measurements(KafkaNodes(os.path.abspath(program), folder, stack), own, seconds, stored))
+                continue
             cluster = AnyNodes(os.path.abspath(program), folder / "cluster", folder, stack, False, OPTIONS)
             cluster.restart("storage.keep_blocks=10s")
             fill(cluster, stored)
@@ -181,10 +231,11 @@ def main():
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--seconds", type=int, default=60, help="the length of each round")
     parser.add_argument("--stored", type=int, default=1_000_000, help="the number of subjects in the state")
+    parser.add_argument("--bus", choices=BUSES, help="only the rounds without Kafka, or only those through it")
     options = parser.parse_args()
     table = defaultdict(lambda: defaultdict(list))
-    for _ in range(options.runs):
-        for column, figures in enumerate(measure(options.programs, options.seconds, options.stored)):
+    for bus in ([options.bus] if options.bus else BUSES) * options.runs:
+        for column, figures in enumerate(measure(options.programs, bus, options.seconds, options.stored)):
             for row, figure in figures.items():
                 table[row][column].append(figure)
     print(f"\n| median of {options.runs} runs |", *(f"{program} |" for program in options.programs), "last ÷ first |")

@@ -8,8 +8,9 @@
 //! this process. Each round is compared with the cost of signature verification alone.
 //!
 //! **Limits**: the benchmark trusts a node's report that an event is applied or certified, and verifies no
-//! receipts.
+//! receipts or records.
 
+mod broker;
 mod connection;
 mod cpu;
 mod rounds;

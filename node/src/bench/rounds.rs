@@ -4,11 +4,14 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use cybermesh_client::{Backoff, Client};
+use cybermesh_ingest::kafka::Connection;
 use cybermesh_service::Failure;
+use cybermesh_service::process::blocking;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::schedule::{self, Load};
+use super::broker::BrokerRound;
+use super::schedule::{self, Load, ScheduledBundle};
 use super::{CpuMeter, CpuTime, Process, Stats, connection, cpu};
 use crate::produce::Producer;
 
@@ -51,9 +54,11 @@ impl Round {
     }
 }
 
-/// Runs one round. All events of a producer go to the same node, so that they arrive in order.
+/// Runs one round, through the broker if there is one. All events of a producer go to the same node or partition, so
+/// that they arrive in order.
 pub(crate) async fn round(
     clients: &mut [Client],
+    broker: Option<&Connection>,
     producers: &mut [Producer],
     load: Load,
     nodes: &[Process],
@@ -65,23 +70,39 @@ pub(crate) async fn round(
         .flat_map(|connection| connection.iter().take(per_sample))
         .map(|due| due.bytes.as_slice());
     let signature_ns = cpu::signature_ns(bundles, producers);
-    let start = Instant::now() + START_DELAY;
-    let meter = CpuMeter::start(nodes);
-    let work = clients.iter_mut().zip(connections).map(async |(client, bundles)| {
-        Ok::<_, Failure>(connection::run(client, bundles, start, OUTCOME_TIMEOUT, stats()?).await?)
-    });
-    let per_connection = try_join_all(work).await?;
+
+    let (meter, stats) = if let Some(broker) = broker {
+        let prepared = BrokerRound::prepare(broker, connections)?;
+        let empty = stats()?;
+        let meter = CpuMeter::start(nodes);
+        let start = Instant::now().into_std() + START_DELAY;
+        (meter, blocking(move || prepared.run(start, OUTCOME_TIMEOUT, empty)).await??)
+    } else {
+        (CpuMeter::start(nodes), send_to_nodes(clients, connections).await?)
+    };
     let (nodes, own_us) = meter.read();
-    let mut sum = stats()?;
-    for stats in &per_connection {
-        sum.add(stats).map_err(|error| Failure::usage(error.to_string(), ""))?;
-    }
-    let round = Round { load, stats: sum, nodes, own_us, signature_ns };
+
+    let round = Round { load, stats, nodes, own_us, signature_ns };
     // A backlog would slow the next round down, and the next command would use its sequence numbers again.
     if !round.is_sustained() {
         wait_until_drained(clients).await?;
     }
     Ok(round)
+}
+
+async fn send_to_nodes(
+    clients: &mut [Client],
+    connections: Vec<Vec<ScheduledBundle>>,
+) -> Result<Stats, Failure> {
+    let start = Instant::now() + START_DELAY;
+    let work = clients.iter_mut().zip(connections).map(async |(client, bundles)| {
+        Ok::<_, Failure>(connection::run(client, bundles, start, OUTCOME_TIMEOUT, stats()?).await?)
+    });
+    let mut sum = stats()?;
+    for stats in &try_join_all(work).await? {
+        sum.add(stats).map_err(|error| Failure::usage(error.to_string(), ""))?;
+    }
+    Ok(sum)
 }
 
 fn stats() -> Result<Stats, Failure> {
@@ -110,6 +131,7 @@ async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
 /// returns all rounds.
 pub(crate) async fn highest(
     clients: &mut [Client],
+    broker: Option<&Connection>,
     producers: &mut [Producer],
     load: Load,
     nodes: &[Process],
@@ -119,7 +141,7 @@ pub(crate) async fn highest(
     let mut rate = load.rate;
     let mut rounds = Vec::new();
     for _ in 0..BISECTIONS + 10 {
-        let round = round(clients, producers, Load { rate, ..load }, nodes).await?;
+        let round = round(clients, broker, producers, Load { rate, ..load }, nodes).await?;
         if round.is_sustained() {
             sustained = rate;
         } else {

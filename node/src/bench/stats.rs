@@ -14,7 +14,7 @@ const LATENCY_US_MAX: u64 = 600_000_000;
 pub(crate) struct Stats {
     /// Latency in µs from an event's scheduled time until the node applied the event.
     pub(crate) decided: Histogram<u64>,
-    /// Latency in µs until the node had the certificate.
+    /// Latency in µs until the node had the certificate, or until the record arrived from Kafka.
     pub(crate) certified: Histogram<u64>,
     /// Number of events for each outcome code, including refusals.
     pub(crate) by_code: BTreeMap<&'static str, u64>,
@@ -70,6 +70,19 @@ impl Stats {
                 record(&mut self.certified, now, scheduled_at);
             }
         }
+    }
+
+    /// Counts an event whose record arrived from Kafka at `now`.
+    pub(super) fn on_record(
+        &mut self,
+        outcome: u32,
+        scheduled_at: Duration,
+        decided_at: Duration,
+        now: Duration,
+    ) {
+        self.count(outcome, 1);
+        record(&mut self.decided, decided_at, scheduled_at);
+        record(&mut self.certified, now, scheduled_at);
     }
 
     fn count(&mut self, number: u32, events: u64) {

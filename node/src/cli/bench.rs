@@ -9,7 +9,7 @@ use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 use hdrhistogram::Histogram;
 
-use super::nodes::NodeArgs;
+use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
 use super::rows::registered;
@@ -54,10 +54,13 @@ pub(super) struct Bench {
     passphrase: PassphraseFile,
     #[command(flatten)]
     nodes: NodeArgs,
+    #[command(flatten)]
+    brokers: BrokerArgs,
 }
 
 pub(super) fn run(bench: &Bench) -> Result<Answer, Failure> {
     let cluster = bench.nodes.find()?;
+    let broker = if bench.brokers.are_named() { Some(bench.brokers.find(&cluster)?) } else { None };
     let load = Load {
         rate: bench.rate.max(1),
         seconds: bench.seconds.max(1),
@@ -73,9 +76,9 @@ pub(super) fn run(bench: &Bench) -> Result<Answer, Failure> {
         let mut clients = connect(&cluster).await?;
         let mut producers = open_producers(bench, &cluster, &mut clients).await?;
         let rounds = if bench.highest {
-            highest(&mut clients, &mut producers, load, &nodes).await?
+            highest(&mut clients, broker.as_ref(), &mut producers, load, &nodes).await?
         } else {
-            vec![round(&mut clients, &mut producers, load, &nodes).await?]
+            vec![round(&mut clients, broker.as_ref(), &mut producers, load, &nodes).await?]
         };
         let answer = answer(&rounds, bench.highest);
         let gathered = load.bundle.unwrap_or(1).saturating_sub(1).saturating_mul(producers.len() as u64);

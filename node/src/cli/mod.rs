@@ -206,6 +206,9 @@ enum Command {
     /// Turn unsigned records from log files, Kafka, Redis, HTTP or a socket into signed events.
     Gateway(Box<gateway::Gateway>),
     /// Measure the throughput and latency of the cluster.
+    ///
+    /// With --broker, the events go to `ai.anomalies.v1`, and each counts as certified when its record arrives on
+    /// `control.events.v1`.
     Bench(bench::Bench),
     /// Print the command reference as Markdown, or write man pages.
     Man(man::Man),

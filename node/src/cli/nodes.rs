@@ -283,9 +283,14 @@ impl BrokerArgs {
         Ok(Connection { bootstrap: brokers.join(","), properties: more, embedded: false })
     }
 
+    /// Returns whether the command line names a broker.
+    pub(super) const fn are_named(&self) -> bool {
+        !self.broker.is_empty()
+    }
+
     /// Returns whether any broker is configured.
     pub(super) fn are_known(&self, cluster: &Cluster) -> bool {
-        !self.broker.is_empty() || !cluster.brokers.is_empty()
+        self.are_named() || !cluster.brokers.is_empty()
     }
 }
 

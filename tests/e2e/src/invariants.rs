@@ -37,8 +37,6 @@ pub struct ChainSummary {
     pub applied: u64,
     /// Resent events that ended with `event.seq_used`.
     pub duplicates: u64,
-    /// The time from each event's creation to its block.
-    pub latencies: Vec<Duration>,
     /// The number of blocks read.
     pub blocks: u64,
     /// The number of blocks that contain items.
@@ -60,8 +58,7 @@ impl ChainSummary {
                 ensure(size == 0 || !facts.items.is_empty(), || {
                     format!("items of height {height} are missing")
                 })?;
-                let time = Duration::from_micros(facts.decision.time_us.get());
-                facts.items.iter().try_for_each(|leaf| summary.add_leaf(leaf, height, time))?;
+                facts.items.iter().try_for_each(|leaf| summary.add_leaf(leaf, height))?;
                 let view = facts.block.map(|block| block.header.view.get());
                 summary.decisions.insert(height, (facts.decision, view));
                 from += u32::try_from(facts.items.len()).unwrap_or(u32::MAX);
@@ -114,7 +111,7 @@ impl ChainSummary {
         (distance(first.height.get(), last.height.get()), distance(*first_view, *last_view))
     }
 
-    fn add_leaf(&mut self, leaf: &TxLeaf, height: u64, time: Duration) -> Result<(), TestError> {
+    fn add_leaf(&mut self, leaf: &TxLeaf, height: u64) -> Result<(), TestError> {
         let Some(code) = Code::from_number(leaf.outcome).filter(|code| code.class() == Class::Final) else {
             return Ok(());
         };
@@ -136,7 +133,6 @@ impl ChainSummary {
             self.duplicates += 1;
             return Ok(());
         }
-        self.latencies.push(time.saturating_sub(Duration::from_millis(event.created_at_ms)));
         self.outcomes.entry((producer, event.stream, event.seq)).or_default().push(code);
         Ok(())
     }

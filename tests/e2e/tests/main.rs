@@ -8,7 +8,6 @@ mod harness;
 mod suites;
 mod tables;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use cybermesh_e2e::scenarios::bad_build::{self, Difference};
@@ -16,12 +15,12 @@ use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
 use cybermesh_e2e::scenarios::kit_kills::{self, Kit};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
-    alerts, all_halt, bridge_setups, broker_outage, bus_cost, bus_rate, censoring_validator, clock_skew,
-    commits_only, connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full,
-    gateway_kills, go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, latency,
-    leader_kills, long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas,
-    removal, retention, retired_keys, rolling_upgrade, scrub, steady_load, stream_failover, stream_fanout,
-    takeover, throttled, tokens, topic_changes, wrong_password,
+    alerts, all_halt, bridge_setups, broker_outage, censoring_validator, clock_skew, commits_only,
+    connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full, gateway_kills,
+    go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, leader_kills,
+    long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas, removal,
+    retention, retired_keys, rolling_upgrade, scrub, steady_load, stream_failover, stream_fanout, takeover,
+    throttled, tokens, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError};
 use cybermesh_support::size;
@@ -198,15 +197,7 @@ fn bus() -> Vec<Trial> {
             retention::run(&plan, retention::Options { seconds: size(480, 600), rate: 200, max_gib: None })
                 .await
         }),
-        scenario(&[Kafka, Release, Timed, Long], "latency", async |plan| {
-            Ok(tables::latency(&latency::run(&plan, size(200, 1000), 10).await?))
-        }),
     ]
-}
-
-/// The program with which a measurement compares this one.
-fn base() -> Option<PathBuf> {
-    std::env::var_os("BASE").filter(|base| !base.is_empty()).map(PathBuf::from)
 }
 
 /// A scenario without a table prints its figures beside their limits.
@@ -231,12 +222,6 @@ fn bridges() -> Vec<Trial> {
         }),
         scenario(&[Kafka], "kafka-added", async |plan| bridge_setups::add_kafka(&plan).await),
         scenario(&[Kafka, Isolated], "bridge-apart", async |plan| bridge_setups::apart(&plan).await),
-        scenario(&[Kafka, Release, Timed, Long], "bus-cost", async |plan| {
-            bus_cost::run(&plan, base().as_deref(), size(1, 3), size(5, 20)).await
-        }),
-        scenario(&[Kafka, Release, Timed, Long], "bus-rate", async |plan| {
-            bus_rate::run(&plan, base().as_deref(), size(1, 3), size(10_000, 200_000)).await
-        }),
     ]
 }
 

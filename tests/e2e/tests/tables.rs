@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cybermesh_e2e::scenarios::steady_load::{self, Usage};
 use cybermesh_e2e::scenarios::{
-    alerts, censoring_validator, connection_flood, event_flood, gateway_kills, kafka, kills, latency,
-    leader_kills, long_outage, lying_bridge, node_outage, stream_failover, stream_fanout, topic_changes,
+    alerts, censoring_validator, connection_flood, event_flood, gateway_kills, kafka, kills, leader_kills,
+    long_outage, lying_bridge, node_outage, stream_failover, stream_fanout, topic_changes,
 };
 
 /// Rows of a label and a value.
@@ -120,17 +120,6 @@ pub(super) fn topic_changes(report: &topic_changes::Report) -> Table {
     vec![
         ("events", format!("{}; each once", report.events)),
         ("losses found and logged", format!("in {} partitions", report.gaps)),
-    ]
-}
-
-pub(super) fn latency(report: &latency::Report) -> Table {
-    let each = report.cpu_times.iter().map(|(name, us)| format!("{name} {us}"));
-    vec![
-        ("plain records", spread(&report.plain)),
-        ("events to their blocks", spread(&report.blocks)),
-        ("events to proven records", spread(&report.events)),
-        ("time to drain", format!("{} ms", report.drain.as_millis())),
-        ("CPU µs per event", each.collect::<Vec<_>>().join(", ")),
     ]
 }
 

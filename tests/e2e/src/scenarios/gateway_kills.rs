@@ -19,7 +19,7 @@ use crate::producers::{self, KafkaProducers};
 use crate::{Plan, TestCluster, TestError, broker};
 
 /// The topic of unsigned records.
-pub(super) const TOPIC: &str = "ids.alerts";
+const TOPIC: &str = "ids.alerts";
 /// The number of source partitions, and thus of gateway streams.
 const PARTITIONS: u32 = 3;
 /// The size of each record, which becomes the payload.
@@ -27,7 +27,7 @@ const RECORD_BYTES: usize = 512;
 /// The longest random delay before a kill, longer than a transaction takes.
 const KILL_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The gateway's configuration file.
-pub(super) const SETTINGS: &str = r#"
+const SETTINGS: &str = r#"
 network = "cybermesh"
 tenant = "acme"
 
@@ -117,7 +117,7 @@ pub(super) async fn await_random_moment(cluster: &mut TestCluster, delay_max: Du
     tokio::time::sleep(Duration::from_micros(micros)).await;
 }
 
-pub(super) async fn create_topic(connection: &Connection) -> Result<(), TestError> {
+async fn create_topic(connection: &Connection) -> Result<(), TestError> {
     let spec = TopicSpec {
         name: TOPIC.into(),
         partitions: PARTITIONS,
@@ -128,7 +128,7 @@ pub(super) async fn create_topic(connection: &Connection) -> Result<(), TestErro
 }
 
 /// Writes numbered records to all partitions.
-pub(super) fn write(connection: &Connection, numbers: Range<u64>) -> Result<(), TestError> {
+fn write(connection: &Connection, numbers: Range<u64>) -> Result<(), TestError> {
     let record = |(number, partition): (u64, u32)| {
         let host = number % (1 << 16);
         let value = format!(r#"{{"src":"11.0.{}.{}","number":{number},"text":""#, host >> 8, host & 0xff);
