@@ -88,26 +88,26 @@ services:
 
   bridge-1:
     <<: *client
-    command: [bridge, --node, node-1, --metrics, "127.0.0.1:7403"]
+    command: [bridge, --node, node-1, --metrics, "0.0.0.0:7403"]
     volumes: ["bridge-1:/srv/client:ro"]
   bridge-2:
     <<: *client
-    command: [bridge, --node, node-2, --metrics, "127.0.0.1:7403"]
+    command: [bridge, --node, node-2, --metrics, "0.0.0.0:7403"]
     volumes: ["bridge-2:/srv/client:ro"]
   bridge-3:
     <<: *client
-    command: [bridge, --node, node-3, --metrics, "127.0.0.1:7403"]
+    command: [bridge, --node, node-3, --metrics, "0.0.0.0:7403"]
     volumes: ["bridge-3:/srv/client:ro"]
   bridge-4:
     <<: *client
-    command: [bridge, --node, node-4, --metrics, "127.0.0.1:7403"]
+    command: [bridge, --node, node-4, --metrics, "0.0.0.0:7403"]
     volumes: ["bridge-4:/srv/client:ro"]
 
   # Signs the plain JSON of the topic ai.anomalies.json.
   gateway:
     <<: *client
     command: [gateway, --config, /srv/settings/gateway.toml, --metrics, "127.0.0.1:7403"]
-    volumes: ["gateway:/srv/client:ro", "./deploy/compose:/srv/settings:ro"]
+    volumes: ["gateway:/srv/client", "./deploy/compose:/srv/settings:ro"]
   # Writes verified events and rules as JSON.
   forward:
     <<: *client
@@ -146,7 +146,6 @@ services:
       KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 1
-      KAFKA_TRANSACTION_MAX_TIMEOUT_MS: 60000
       # Each partition keeps 256 MiB and one more segment. `control.epochs.v1` overrides the limit.
       KAFKA_LOG_RETENTION_BYTES: 268435456
       KAFKA_LOG_SEGMENT_BYTES: 67108864

@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Grants the principal of one node's bridge, or of one consumer group, the minimal Kafka ACLs. The caller must be allowed to manage ACLs:
+# Grants the principal of a group of bridges, or of one consumer group, the minimal Kafka ACLs. The caller must be allowed to manage ACLs:
 #
-#   deploy/kafka-rights.sh node-1 User:node-1 --bootstrap-server kafka-1:9093 --command-config admin.properties
+#   deploy/kafka-rights.sh GROUP User:bridge --bootstrap-server kafka-1:9093 --command-config admin.properties
 #   deploy/kafka-rights.sh --consumer GROUP User:siem [--all-tenants] --bootstrap-server kafka-1:9093 …
 #
+# The GROUP of a bridge is its --group, by default cybermesh.
 # A consumer reads control.commits.v1 and control.epochs.v1. The other topics of control.* mix all tenants and clearances, and need
 # --all-tenants. The script only adds ACLs. MAKES_TOPICS=1 also lets a bridge create missing topics. KAFKA_ACLS names kafka-acls.sh
 # if that tool is not on the PATH.
 set -euo pipefail
-usage() { sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2; }
+usage() { sed -n '2,10s/^# \{0,1\}//p' "$0"; exit 2; }
 consumer= all_tenants= words=()
 for word in "$@"; do
     case $word in
@@ -34,10 +35,11 @@ done
 grant() { "${tool[@]}" "${way[@]}" --add --allow-principal "$principal" "$@" >/dev/null; }
 if [ -z "$consumer" ]; then
     out=("${common[@]}" "${mixed[@]}")
-    grant --operation Read --operation DescribeConfigs ${MAKES_TOPICS:+--operation Create} "${in[@]}" "${dead_letters[@]}" "${out[@]}"
+    grant --operation Read "${in[@]}" --topic control.commits.v1
+    grant --operation DescribeConfigs ${MAKES_TOPICS:+--operation Create} "${in[@]}" "${dead_letters[@]}" "${out[@]}"
     grant --operation Write "${dead_letters[@]}" "${out[@]}"
-    grant --operation Read --group "cybermesh-$name"
-    echo "$principal has the permissions that $name needs"
+    grant --operation Read --resource-pattern-type prefixed --group "$name."
+    echo "$principal has the permissions that the bridges of the group $name need"
 elif [ -n "$all_tenants" ]; then
     grant --operation Read --group "$name" "${common[@]}" "${mixed[@]}"
     echo "$principal reads all of control.*, with the records of every tenant"

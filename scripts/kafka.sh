@@ -13,7 +13,8 @@
 #
 # KAFKA_VERSION defaults to 4.1.0 and KAFKA_HEAP to 320m. The jars are cached; all other files go to a temporary folder.
 # With KAFKA_SECURE=1 the broker requires TLS and a password (SCRAM). The user `cybermesh` is the superuser, and node-1 to node-4 have
-# the ACLs of a node. The user `consumer` has no ACL. All users share one password.
+# the ACLs of a bridge, for the group `cybermesh` and for the group of their own name.
+# The user `consumer` has no ACL. All users share one password.
 # The file `client` contains the superuser's settings in the format of
 # `cybermesh dlq --kafka-settings`; under `run`, KAFKA_CLIENT names that file.
 set -euo pipefail
@@ -111,7 +112,7 @@ grant() {
         deploy/kafka-rights.sh "${@:2}" --bootstrap-server "$(cat "$1/bootstrap")" --command-config "$1/admin.properties"
 }
 
-# Grants the nodes their ACLs with the script that operators use.
+# Grants the bridges their ACLs with the script that operators use.
 rights() {
     local name all=()
     for name in "${nodes[@]}"; do
@@ -119,6 +120,7 @@ rights() {
         all+=($!)
     done
     wait "${all[@]}"
+    acls "$1" --add "${nodes[@]/#/--allow-principal=User:}" --operation Read --resource-pattern-type prefixed --group cybermesh. >>"$1/log" 2>&1
 }
 
 acls() {

@@ -10,6 +10,8 @@ kafka_version=$(sed -n 's|.*image: apache/kafka:||p' compose.yaml)
 
 health() { "$program" health --home "$net/$1"; }
 
+bridge_metrics() { echo "127.0.0.1:$((7404 + 10 * ($1 - 1)))"; }
+
 start() { # start <name> <command…>
     local log=$net/log/$1
     shift
@@ -42,20 +44,21 @@ broker() {
         exec "${java[@]}" kafka.Kafka "$net/kafka.properties"
 }
 
-# Starts Prometheus with the settings of its container, and with the nodes' ports on loopback.
+# Starts Prometheus with the settings of its container, and with the ports of nodes and bridges on loopback.
 monitor() { # monitor <program>
     sed -e 's/node-1:7403/127.0.0.1:7403/; s/node-2:7403/127.0.0.1:7413/; s/node-3:7403/127.0.0.1:7423/; s/node-4:7403/127.0.0.1:7433/' \
+        -e 's/bridge-1:7403/127.0.0.1:7404/; s/bridge-2:7403/127.0.0.1:7414/; s/bridge-3:7403/127.0.0.1:7424/; s/bridge-4:7403/127.0.0.1:7434/' \
         deploy/prometheus/prometheus.yml >"$net/prometheus.yml"
     cp deploy/prometheus/rules.yml "$net"
     exec "$1" --config.file="$net/prometheus.yml" --storage.tsdb.path="$net/prometheus" --web.listen-address=127.0.0.1:9090
 }
 
-# Waits until every node is ready and reads from Kafka. The topics exist by then.
+# Waits until every node and every bridge is ready. The topics exist by then.
 ready() {
-    local until=$((SECONDS + 300)) node
-    for node in node-1 node-2 node-3 node-4; do
-        until { health "$node" && grep '"event":"inbound_started"' "$net/log/$node"; } >/dev/null 2>&1; do
-            [ "$SECONDS" -lt "$until" ] || { tail -n 5 "$net/log/$node"; return 1; }
+    local until=$((SECONDS + 300)) number
+    for number in 1 2 3 4; do
+        until { health "node-$number" && "$program" health --metrics "$(bridge_metrics "$number")"; } >/dev/null 2>&1; do
+            [ "$SECONDS" -lt "$until" ] || { tail -n 5 "$net"/log/{node,bridge}-"$number"; return 1; }
             sleep 0.2
         done
     done
@@ -71,7 +74,7 @@ say_how() {
     genesis=$(sed -n 's/^ *"genesis": "\([0-9a-f]*\)".*/\1/p' "$net/endpoints.json")
     cat <<WORDS
 
-Four validators, Apache Kafka and Prometheus run on this machine's loopback.
+Four validators, their bridges, Apache Kafka and Prometheus run on this machine's loopback.
   console: http://127.0.0.1:7402/#genesis=$genesis (the token is in $net/client.token)
   export CYBERMESH_HOME=$net PATH=${program%/*}:\$PATH
   cybermesh status
@@ -99,7 +102,10 @@ trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 start kafka broker
 max_gib=$(sed -n 's/^ *CYBERMESH_STORAGE__MAX_GIB: //p' compose.yaml)
 export CYBERMESH_STORAGE__MAX_GIB=$max_gib
-for node in node-1 node-2 node-3 node-4; do start "$node" "$program" start --home "$net/$node"; done
+for number in 1 2 3 4; do
+    start "node-$number" "$program" start --home "$net/node-$number"
+    CYBERMESH_HOME=$net/bridge-$number start "bridge-$number" "$program" bridge --node "node-$number" --metrics "$(bridge_metrics "$number")"
+done
 if prometheus=$(command -v prometheus || echo "$(bash scripts/unpack.sh prometheus)/usr/bin/prometheus") && [ -x "$prometheus" ]; then
     start prometheus monitor "$prometheus"
 else

@@ -149,7 +149,7 @@ pub fn decode_and_verify(
         Kind::RecoveryRequest => {
             decoder.unsigned(|request: &RecoveryRequest| Inbound::RecoveryRequest(request.clone()))
         }
-        Kind::SnapshotRequest | Kind::SnapshotResponse | Kind::RecordsRequest | Kind::RecordsResponse => {
+        Kind::SnapshotRequest | Kind::SnapshotResponse => {
             Err(Refusal::new(Code::WireMalformed, "the message is not a consensus message"))
         }
         Kind::TimeoutAck => acknowledgement(bytes),

@@ -8,8 +8,8 @@
 //!    pruned   │ events and outcomes │ everything    │ needed by consensus   │
 //! ```
 //!
-//! **Guarantees.** A floor never falls. No setting raises a floor into the heights that consensus or an
-//! unpublished record needs. The events floor never passes the blocks floor, because a peer cannot replay a
+//! **Guarantees.** A floor never falls. No setting raises a floor into the heights that consensus
+//! needs. The events floor never passes the blocks floor, because a peer cannot replay a
 //! block without its batches.
 //!
 //! Ages are differences of block times, so a leap of the local clock prunes nothing. A leap of all clocks reaches
@@ -67,8 +67,6 @@ pub struct History {
     pub floors: Floors,
     /// The anchor of the newest certified block. A restart reads all decisions from this height on.
     pub settled: Height,
-    /// The newest height up to which the node needs no outbound record for Kafka any more.
-    pub published: Height,
     /// The end of the windows: the time of the newest certified block, limited by a [`WindowClock`].
     pub now: TimeUs,
     /// The share that has to go for lack of space.
@@ -108,7 +106,7 @@ impl Retention {
         Ok(Floors { blocks, events })
     }
 
-    /// Returns the oldest height that consensus or the bus may still read.
+    /// Returns the oldest height that consensus may still read.
     fn oldest_needed(&self, kept: &History) -> Height {
         if planted(Fault::PruneIgnoresConsensus) {
             return kept.settled;
@@ -116,9 +114,7 @@ impl Retention {
         let batches = u64::from(kept.registry_lag).saturating_mul(2);
         // Leader election reads the complete windows, the open window, and one header before them.
         let leaders = window_views(kept.validators).saturating_mul(WINDOWS_KEPT + 1).saturating_add(1);
-        Height::new(
-            kept.settled.min(kept.published).get().saturating_sub(self.heights_min.max(batches).max(leaders)),
-        )
+        Height::new(kept.settled.get().saturating_sub(self.heights_min.max(batches).max(leaders)))
     }
 }
 
@@ -221,7 +217,6 @@ mod tests {
     const KEPT: History = History {
         floors: Floors { blocks: Height::ZERO, events: Height::ZERO },
         settled: Height::new(10_000),
-        published: Height::new(10_000),
         now: TimeUs::new(10_000_000_000),
         cut: Cut::NONE,
         validators: 4,
@@ -248,11 +243,10 @@ mod tests {
     }
 
     #[test]
-    fn consensus_and_unpublished_records_limit_both_floors() {
+    fn consensus_limits_both_floors() {
         assert_eq!(floors(windows(1, 1), KEPT), [7952; 2]);
         assert_eq!(floors(windows(1, 1), History { registry_lag: 2000, ..KEPT }), [6000; 2]);
         assert_eq!(floors(windows(1, 1), History { validators: 100, ..KEPT }), [7599; 2]);
-        assert_eq!(floors(windows(1, 1), History { published: Height::new(2055), ..KEPT }), [7; 2]);
     }
 
     /// Steps the clock after one second. All times are in seconds.

@@ -176,3 +176,14 @@ fn r13_critical_event_shortens_the_steady_pace_once() {
         assert_eq!(scheduled(&replica, Timer::Pace(Epoch::ZERO, VIEW)), timers);
     }
 }
+
+#[test]
+fn r13_critical_event_does_not_restart_the_wait_above_a_parent_dated_ahead() {
+    let (_, mut replica, _) = leader_above_payload();
+    settled_ms(&mut replica, 0, 100);
+    replica.now -= 5000;
+    replica.input(Input::PayloadAvailable(true));
+    replica.now += 5000;
+    replica.input(Input::Urgent(true));
+    assert_eq!(scheduled(&replica, Timer::Pace(Epoch::ZERO, VIEW)), [50, 15]);
+}

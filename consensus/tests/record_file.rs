@@ -120,6 +120,27 @@ fn corruption_of_an_earlier_write_makes_the_record_lost_until_it_is_replaced() {
 }
 
 #[test]
+fn a_torn_write_after_a_loss_never_hides_the_loss() {
+    for (writes, page) in [(5, 3), (PAGES + 2, SLOT_BYTES / PAGE_BYTES), (2 * PAGES + 2, 0)] {
+        let (mut file, _) = file_of(1..=writes);
+        file[page * PAGE_BYTES] ^= 1;
+        let mut write = Writer::open(&file).1.write(&certified(writes + 1, [1, 2, 3]));
+        write.bytes.fill(0);
+        perform(&mut file, &write);
+        assert!(recovered(&file).is_none_or(|record| record.state == RecordState::Lost), "{writes} writes");
+    }
+}
+
+#[test]
+fn without_a_valid_record_the_generations_continue_above_the_remaining_pages() {
+    let (mut file, _) = file_of(1..=5);
+    file[0] ^= 1;
+    let (found, writer) = Writer::open(&file);
+    assert_eq!((found, writer.generation()), (None, Generation(5)));
+    store(&mut file, &record(6));
+}
+
+#[test]
 fn no_flipped_bit_goes_unnoticed() {
     let file = Writer::default().write(&record(8)).bytes;
     assert_eq!(recovered(&file), Some(record(8)));

@@ -62,7 +62,7 @@ impl Stores {
         let kept = History {
             floors: self.floors,
             settled: newest,
-            published: newest,
+
             now: TimeUs::ZERO,
             cut: self.limit.step(self.bytes()),
             validators: 4,

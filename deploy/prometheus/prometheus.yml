@@ -9,3 +9,6 @@ scrape_configs:
       - {targets: ["node-2:7403"], labels: {node: node-2}}
       - {targets: ["node-3:7403"], labels: {node: node-3}}
       - {targets: ["node-4:7403"], labels: {node: node-4}}
+  - job_name: cybermesh-bridge
+    static_configs:
+      - {targets: ["bridge-1:7403", "bridge-2:7403", "bridge-3:7403", "bridge-4:7403"], labels: {group: cybermesh}}

@@ -119,84 +119,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, node: node-1}
             exp_annotations: {summary: "node-1: the node is fetching a snapshot", runbook: docs/operating/runbooks.md#joinstuck}
-  - name: only records that stay missing after a join raise an alert
-    interval: 1m
-    input_series:
-      - {series: 'cybermesh_storage_missing_records{node="node-1"}', values: 3x10}
-      - {series: 'cybermesh_storage_missing_records{node="node-2"}', values: 0x4 3x2 0x2}
-    alert_rule_test:
-      - eval_time: 6m
-        alertname: RecordsMissing
-        exp_alerts:
-          - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1: the node has yet to fetch records that wait for Kafka; heights: at least 3", runbook: docs/operating/runbooks.md#recordsmissing}
-  - name: a bridge that stays down raises an alert, and a quick restart does not
-    interval: 10s
-    input_series:
-      - {series: 'cybermesh_bus_bridge_up{node="node-1"}', values: 1x5 0x12}
-      - {series: 'cybermesh_bus_bridge_up{node="node-2"}', values: 1x10 0x1 1x5}
-    alert_rule_test:
-      - eval_time: 2m
-        alertname: BridgeDown
-        exp_alerts:
-          - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1: the bridge is down", runbook: docs/operating/runbooks.md#bridgedown}
-  - name: a bridge that keeps crashing warns
-    interval: 10s
-    input_series:
-      - {series: 'cybermesh_bus_bridge_exits_total{node="node-1"}', values: 0x40 1+1x7 8x20}
-      - {series: 'cybermesh_bus_bridge_exits_total{node="node-2"}', values: 0x40 1x28}
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: BridgeRestarts
-        exp_alerts:
-          - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1: the bridge has ended 8 times in five minutes", runbook: docs/operating/runbooks.md#bridgerestarts}
-  - name: an outage of Kafka warns after two minutes, until the records are written
-    interval: 10s
-    input_series:
-      - {series: 'cybermesh_bus_unpublished_seconds{node="node-1"}', values: 0+10x20 0x5}
-    alert_rule_test:
-      - {eval_time: 2m, alertname: RecordsUnwritten, exp_alerts: []}
-      - eval_time: 3m
-        alertname: RecordsUnwritten
-        exp_alerts:
-          - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1: a decided record has waited 180 s for Kafka", runbook: docs/operating/runbooks.md#recordsunwritten}
-      - {eval_time: 4m, alertname: RecordsUnwritten, exp_alerts: []}
-  - name: a passed gap and expired source records raise alerts for five minutes
-    interval: 10s
-    input_series:
-      - {series: 'cybermesh_bus_passed_records_total{node="node-1"}', values: 0x40 7x60}
-      - {series: 'cybermesh_bus_source_gaps_total{node="node-1"}', values: 0x40 1x60}
-    alert_rule_test:
-      - {eval_time: 6m, alertname: RecordGap, exp_alerts: []}
-      - eval_time: 8m
-        alertname: RecordGap
-        exp_alerts:
-          - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1: the bridge went on without records that Kafka lacks; records in five minutes: 7", runbook: docs/operating/runbooks.md#recordgap}
-      - eval_time: 8m
-        alertname: SourceExpired
-        exp_alerts:
-          - exp_labels: {severity: critical, node: node-1}
-            exp_annotations: {summary: "node-1: source records have expired unread; ranges in five minutes: 1", runbook: docs/operating/runbooks.md#sourceexpired}
-      - {eval_time: 13m, alertname: RecordGap, exp_alerts: []}
-      - {eval_time: 13m, alertname: SourceExpired, exp_alerts: []}
   - name: waiting events warn although empty blocks are decided
     interval: 10s
     input_series:
       - {series: 'cybermesh_engine_certified_height{node="node-1"}', values: 1+1x30}
-      - {series: 'cybermesh_bus_source_stalled_seconds{node="node-1"}', values: 0+10x30}
       - {series: 'cybermesh_engine_oldest_waiting_seconds{node="node-1"}', values: 0+10x30}
     alert_rule_test:
-      - {eval_time: 2m, alertname: SourceStalled, exp_alerts: []}
+      - {eval_time: 1m, alertname: EventsWaiting, exp_alerts: []}
       - {eval_time: 4m, alertname: NothingDecided, exp_alerts: []}
-      - eval_time: 4m
-        alertname: SourceStalled
-        exp_alerts:
-          - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1: a source partition with waiting records has not advanced for 240 s", runbook: docs/operating/runbooks.md#sourcestalled}
       - eval_time: 4m
         alertname: EventsWaiting
         exp_alerts:

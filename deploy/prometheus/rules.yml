@@ -38,7 +38,7 @@ groups:
         annotations: {summary: "more than a third of the nodes lack the older events; stop all maintenance", runbook: docs/operating/runbooks.md#eventhistoryatrisk}
   # Two service levels, each with the objective 99.9 % in 30 days:
   #   decisions    an event is certified within 300 ms of its admission
-  #   publishing   a record is on Kafka within 2 s of its certificate
+  #   publishing   the writing bridge is at most 2 s behind
   # At a burn rate of 1, the misses use up the error budget in exactly 30 days.
   - name: cybermesh-service-levels
     interval: 30s
@@ -50,12 +50,12 @@ groups:
       - record: cybermesh:slo_missed:rate5m
         expr: sum(rate(cybermesh_engine_finality_seconds_count[5m])) - sum(rate(cybermesh_engine_finality_seconds_bucket{le="0.3"}[5m]))
         labels: {slo: decisions}
-      # Each node measures all records. The median ignores a node that reads Kafka late, as after a restart.
+      # This service level counts seconds. Five minutes have 60 samples.
       - record: cybermesh:slo_all:rate5m
-        expr: quantile(0.5, rate(cybermesh_bus_due_records_total[5m]))
+        expr: count_over_time(cybermesh:publishing_late[5m]) / 60
         labels: {slo: publishing}
       - record: cybermesh:slo_missed:rate5m
-        expr: quantile(0.5, rate(cybermesh_bus_late_records_total[5m]))
+        expr: sum_over_time(cybermesh:publishing_late[5m]) / 60
         labels: {slo: publishing}
       - record: cybermesh:slo_burn_rate:5m
         expr: 1000 * cybermesh:slo_missed:rate5m / cybermesh:slo_all:rate5m
@@ -77,6 +77,70 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "the service level of {{ $labels.slo }} has used 5 % of its error budget in six hours", runbook: docs/operating/runbooks.md#errorbudgetburnsslowly}
+  # These rules need a scrape job `cybermesh-bridge` for the addresses of `cybermesh bridge --metrics`, with the label `group`.
+  - name: cybermesh-bridge
+    interval: 5s
+    rules:
+      # Each group writes all records, so the fastest writer counts.
+      - record: cybermesh:publishing_late
+        expr: min(cybermesh_forward_delay_seconds and on (job, instance) cybermesh_bridge_writer == 1) > bool 2
+      - alert: BridgeDown
+        expr: up{job="cybermesh-bridge"} == 0
+        for: 30s
+        labels: {severity: warning}
+        annotations: {summary: "the bridge {{ $labels.instance }} does not answer", runbook: docs/operating/runbooks.md#bridgedown}
+      - alert: BridgeNotReady
+        expr: cybermesh_bridge_ready == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "the bridge {{ $labels.instance }} cannot use the nodes or Kafka", runbook: docs/operating/runbooks.md#bridgenotready}
+      - alert: NoBridgeWrites
+        expr: count by (group) (up{job="cybermesh-bridge"}) unless on (group) cybermesh_bridge_writer == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "no bridge of the group {{ $labels.group }} writes control.*", runbook: docs/operating/runbooks.md#nobridgewrites}
+      - alert: TopicsUnusable
+        expr: max by (group, direction) (cybermesh_bridge_topic_problems) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "the bridges refuse topics of the direction {{ $labels.direction }}", runbook: docs/operating/runbooks.md#topicsunusable}
+      - alert: RecordsUnwritten
+        expr: max by (group) (cybermesh_forward_delay_seconds{job="cybermesh-bridge"}) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "a decided record has waited {{ $value | printf `%.0f` }} s for Kafka", runbook: docs/operating/runbooks.md#recordsunwritten}
+      - alert: RecordGap
+        expr: max by (group) (cybermesh_forward_stopped{job="cybermesh-bridge"}) == 1
+        labels: {severity: critical}
+        annotations: {summary: "the writer of the group {{ $labels.group }} has stopped; see its log", runbook: docs/operating/runbooks.md#recordgap}
+      - alert: SourceLagging
+        expr: sum by (group, topic) (cybermesh_bridge_lag_records) > 10000
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $value | printf `%.0f` }} records wait on {{ $labels.topic }}", runbook: docs/operating/runbooks.md#sourcelagging}
+      - alert: SourceStalled
+        expr: max by (group, topic, partition) (cybermesh_bridge_lag_records) > 0 unless max by (group, topic, partition) (changes(cybermesh_bridge_offset[1m])) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "partition {{ $labels.partition }} of {{ $labels.topic }} has waiting records, and does not advance", runbook: docs/operating/runbooks.md#sourcestalled}
+      - alert: SourceExpired
+        # The second part of this alert and of the next two covers a count from before the first scrape.
+        expr: increase(cybermesh_bridge_resets_total{cause="expired"}[15m]) > 0 or (cybermesh_bridge_resets_total{cause="expired"} > 0 unless cybermesh_bridge_resets_total{cause="expired"} offset 15m)
+        labels: {severity: critical}
+        annotations: {summary: "source records have expired unread; see the log of {{ $labels.instance }}", runbook: docs/operating/runbooks.md#sourceexpired}
+      - alert: BridgeReset
+        expr: increase(cybermesh_bridge_resets_total{cause!="expired"}[15m]) > 0 or (cybermesh_bridge_resets_total{cause!="expired"} > 0 unless cybermesh_bridge_resets_total{cause!="expired"} offset 15m)
+        labels: {severity: warning}
+        annotations: {summary: "the bridge {{ $labels.instance }} began at the oldest record or height: {{ $labels.cause }}", runbook: docs/operating/runbooks.md#bridgereset}
+      - alert: OldEvents
+        expr: increase(cybermesh_bridge_old_events_total[15m]) > 0 or (cybermesh_bridge_old_events_total > 0 unless cybermesh_bridge_old_events_total offset 15m)
+        labels: {severity: warning}
+        annotations: {summary: "the bridge {{ $labels.instance }} passed events whose numbers were used long ago", runbook: docs/operating/runbooks.md#oldevents}
+      - alert: DeadLetters
+        # The counter of a code begins with its first dead letters, so a young counter counts in full.
+        expr: sum by (group) (increase(cybermesh_bridge_dead_letters_total[5m]) and cybermesh_bridge_dead_letters_total offset 5m or cybermesh_bridge_dead_letters_total) > 100
+        labels: {severity: warning}
+        annotations: {summary: "{{ $value | printf `%.0f` }} records became dead letters in five minutes", runbook: docs/operating/runbooks.md#deadletters}
   # These alerts need a scrape job `cybermesh-forward` for the address of `cybermesh forward --metrics`.
   - name: cybermesh-forward
     rules:
@@ -86,12 +150,12 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "the forwarder {{ $labels.instance }} does not answer", runbook: docs/operating/runbooks.md#forwarddown}
       - alert: ForwardDelayed
-        expr: cybermesh_forward_delay_seconds > 60 unless cybermesh_forward_stopped == 1
+        expr: cybermesh_forward_delay_seconds{job!="cybermesh-bridge"} > 60 unless cybermesh_forward_stopped == 1
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "the sink {{ $labels.sink }} is more than a minute behind", runbook: docs/operating/runbooks.md#forwarddelayed}
       - alert: ForwardStopped
-        expr: cybermesh_forward_stopped == 1
+        expr: cybermesh_forward_stopped{job!="cybermesh-bridge"} == 1
         labels: {severity: critical}
         annotations: {summary: "the sink {{ $labels.sink }} has stopped; see the forwarder's log", runbook: docs/operating/runbooks.md#forwardstopped}
       - alert: ForwardDeadLetters
@@ -195,56 +259,11 @@ groups:
         for: 600s
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.node }}: the node is fetching a snapshot", runbook: docs/operating/runbooks.md#joinstuck}
-      - alert: TopicsUnusable
-        expr: cybermesh_bus_topic_problems > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }}: topics would lose records and are not used; problems: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#topicsunusable}
-      - alert: BridgeDown
-        expr: cybermesh_bus_bridge_up == 0
-        for: 30s
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }}: the bridge is down", runbook: docs/operating/runbooks.md#bridgedown}
-      - alert: BridgeRestarts
-        expr: increase(cybermesh_bus_bridge_exits_total[5m]) > 5
-        for: 0s
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }}: the bridge has ended {{ $value | printf `%.0f` }} times in five minutes", runbook: docs/operating/runbooks.md#bridgerestarts}
-      - alert: RecordsUnwritten
-        expr: cybermesh_bus_unpublished_seconds > 60
-        for: 60s
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }}: a decided record has waited {{ $value | printf `%.0f` }} s for Kafka", runbook: docs/operating/runbooks.md#recordsunwritten}
-      - alert: RecordGap
-        expr: increase(cybermesh_bus_passed_records_total[5m]) > 0
-        for: 0s
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }}: the bridge went on without records that Kafka lacks; records in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#recordgap}
-      - alert: SourceExpired
-        expr: increase(cybermesh_bus_source_gaps_total[5m]) > 0
-        for: 0s
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }}: source records have expired unread; ranges in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#sourceexpired}
-      - alert: SourceStalled
-        expr: cybermesh_bus_source_stalled_seconds > 120
-        for: 0s
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }}: a source partition with waiting records has not advanced for {{ $value | printf `%.0f` }} s", runbook: docs/operating/runbooks.md#sourcestalled}
       - alert: EventsWaiting
         expr: cybermesh_engine_oldest_waiting_seconds > 60
         for: 60s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: an admitted event has waited {{ $value | printf `%.0f` }} s for its outcome", runbook: docs/operating/runbooks.md#eventswaiting}
-      - alert: RecordsMissing
-        expr: cybermesh_storage_missing_records > 0
-        for: 300s
-        labels: {severity: critical}
-        annotations: {summary: "{{ $labels.node }}: the node has yet to fetch records that wait for Kafka; heights: at least {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#recordsmissing}
-      - alert: DeadLetters
-        expr: sum(increase(cybermesh_bus_dead_letters[5m])) > 100
-        for: 0s
-        labels: {severity: warning}
-        annotations: {summary: "{{ $value | printf `%.0f` }} records became dead letters in five minutes", runbook: docs/operating/runbooks.md#deadletters}
       - alert: RulesLeftOut
         expr: increase(cybermesh_engine_rules_left_out_total[5m]) > 0
         for: 0s

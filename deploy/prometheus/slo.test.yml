@@ -41,15 +41,13 @@ tests:
     alert_rule_test:
       - {eval_time: 66m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
       - {eval_time: 85m, alertname: ErrorBudgetBurnsSlowly, exp_alerts: []}
-  - name: an outage of Kafka raises a critical alert while it lasts
+  - name: a late writer raises a critical alert while it is late
     interval: 1m
     input_series:
-      - {series: 'cybermesh_bus_due_records_total{node="node-1"}', values: 0+1000x90}
-      - {series: 'cybermesh_bus_late_records_total{node="node-1"}', values: 0x60 1000+1000x9 10000x19}
-      - {series: 'cybermesh_bus_due_records_total{node="node-2"}', values: 0+1000x90}
-      - {series: 'cybermesh_bus_late_records_total{node="node-2"}', values: 0x60 1000+1000x9 10000x19}
-      - {series: 'cybermesh_bus_due_records_total{node="node-3"}', values: 0+1000x90}
-      - {series: 'cybermesh_bus_late_records_total{node="node-3"}', values: 0x60 1000+1000x9 10000x19}
+      - {series: 'cybermesh_bridge_writer{job="cybermesh-bridge", group="ann", instance="a"}', values: 1x90}
+      - {series: 'cybermesh_forward_delay_seconds{job="cybermesh-bridge", group="ann", instance="a"}', values: 0x60 30x9 0x19}
+      - {series: 'cybermesh_bridge_writer{job="cybermesh-bridge", group="ann", instance="b"}', values: 0x90}
+      - {series: 'cybermesh_forward_delay_seconds{job="cybermesh-bridge", group="ann", instance="b"}', values: 0x90}
     alert_rule_test:
       - {eval_time: 60m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
       - eval_time: 66m
@@ -58,17 +56,13 @@ tests:
           - exp_labels: {severity: critical, slo: publishing}
             exp_annotations: {summary: "the service level of publishing has used 2 % of its error budget in an hour", runbook: docs/operating/runbooks.md#errorbudgetburnsfast}
       - {eval_time: 77m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
-  - name: one node that reads Kafka late raises no alert
+  - name: one late group beside a timely one raises no alert
     interval: 1m
     input_series:
-      - {series: 'cybermesh_bus_due_records_total{node="node-1"}', values: 0+1000x30}
-      - {series: 'cybermesh_bus_late_records_total{node="node-1"}', values: 0+1000x30}
-      - {series: 'cybermesh_bus_due_records_total{node="node-2"}', values: 0+1000x30}
-      - {series: 'cybermesh_bus_late_records_total{node="node-2"}', values: 0x30}
-      - {series: 'cybermesh_bus_due_records_total{node="node-3"}', values: 0+1000x30}
-      - {series: 'cybermesh_bus_late_records_total{node="node-3"}', values: 0x30}
-      - {series: 'cybermesh_bus_due_records_total{node="node-4"}', values: 0+1000x30}
-      - {series: 'cybermesh_bus_late_records_total{node="node-4"}', values: 0x30}
+      - {series: 'cybermesh_bridge_writer{job="cybermesh-bridge", group="ann", instance="a"}', values: 1x30}
+      - {series: 'cybermesh_forward_delay_seconds{job="cybermesh-bridge", group="ann", instance="a"}', values: 30x30}
+      - {series: 'cybermesh_bridge_writer{job="cybermesh-bridge", group="bob", instance="b"}', values: 1x30}
+      - {series: 'cybermesh_forward_delay_seconds{job="cybermesh-bridge", group="bob", instance="b"}', values: 0x30}
     alert_rule_test:
       - {eval_time: 25m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
       - {eval_time: 25m, alertname: ErrorBudgetBurnsSlowly, exp_alerts: []}

@@ -127,4 +127,3 @@ pub mod window;
 
 pub use context::{administrators_at, is_executing_item};
 pub use event::charged_bytes;
-pub use marks::is_used_by;

@@ -4,15 +4,13 @@
 //! numbers. Any event with an older used number counts as a duplicate, so that rereading a topic from its
 //! start does not flood the dead letters. See `docs/reference/effects.md`, section 3.
 
-use cybermesh_model::rows::{Marks, ProducerId, Stream, USERS_MAX, keys, read};
-use cybermesh_model::view::{View, ViewError};
+use cybermesh_model::rows::{GROUPS_KEPT, Marks, ProducerId, Stream, USERS_MAX, keys};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::List;
 
 use crate::context::BlockContext;
 
-/// The number of groups whose marks are stored. These groups cover 65,536 sequence numbers.
-const GROUPS_KEPT: u64 = 2048;
 /// The maximum number of groups pruned when a new group starts. After a jump, later groups prune the rest.
 const PRUNED_MAX: usize = 2;
 
@@ -21,28 +19,6 @@ pub(crate) struct StreamMarks<'s> {
     pub(crate) producer: ProducerId<'s>,
     pub(crate) number: u32,
     pub(crate) stream: &'s mut Stream,
-}
-
-/// Returns whether a stored mark names `event` as the event that consumed `seq`.
-pub fn is_used_by(
-    view: &dyn View,
-    producer: ProducerId<'_>,
-    stream: u32,
-    seq: u64,
-    event: ItemId,
-) -> Result<bool, ViewError> {
-    let Some(row) = read::<Stream>(view, &keys::stream(producer, stream))? else { return Ok(false) };
-    if seq > row.top {
-        return Ok(false);
-    }
-    let (group, offset) = Marks::place(seq);
-    let marks = if group == Marks::place(row.top).0 {
-        row.newest
-    } else {
-        read(view, &keys::marks(producer, stream, group))?.unwrap_or_default()
-    };
-    // An unused number has the mark 0.
-    Ok(Marks::of(event) != 0 && marks.users.get(offset) == Some(&Marks::of(event)))
 }
 
 impl StreamMarks<'_> {

@@ -14,7 +14,7 @@ use crate::context::BlockContext;
 use crate::marks::StreamMarks;
 
 /// The window size: a stream may run 524,288 sequence numbers ahead of its first hole. An advance leaves about half
-/// of them open at least, which is twice the number of records by which a node reads ahead on Kafka.
+/// of them open at least.
 pub const SPAN: u64 = 1 << 19;
 
 /// The maximum number of chunks in a window. A window that starts inside a chunk touches one extra chunk.

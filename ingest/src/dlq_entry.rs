@@ -1,4 +1,6 @@
-//! Parses the records of the dead-letter topics, for `cybermesh dlq` and the bridge's counts. The content is not proven.
+//! Gives the dead letters of topics and files one form, for `cybermesh dlq`. The content is not proven.
+
+use std::path::{Path, PathBuf};
 
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::DeadLetter;
@@ -6,6 +8,7 @@ use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{Code, ItemId};
 use prost::Message as _;
 
+use crate::dead_file;
 use crate::kafka::TopicPartition;
 use crate::source::{Record, decode_bundle, parse_dead_letter};
 
@@ -16,9 +19,9 @@ pub const REJECTED_TOPIC: &str = "control.dlq.v1";
 
 /// A dead letter.
 pub struct DlqEntry {
-    /// The topic, Redis stream or file that contains the dead letter.
+    /// The name of the topic or file that contains the dead letter.
     pub queue: String,
-    /// The name that commands use, such as `topic/partition@offset`.
+    /// The name that commands use: `TOPIC/PARTITION@OFFSET` or `FILE/ID`.
     pub name: String,
     /// The time of the refusal, in Unix milliseconds.
     pub time_ms: u64,
@@ -45,20 +48,15 @@ pub enum Source {
     },
     /// The original bytes of an event that a block rejected.
     Rejected(Vec<u8>),
-    /// An entry of a Redis stream that the gateway could not map.
-    Entry {
-        /// The stream and the ID of the entry.
-        origin: String,
-        /// The fields of the entry, as a JSON object.
-        content: Vec<u8>,
-        /// Whether the dead letter has only the start of the entry.
-        is_truncated: bool,
-    },
-    /// A line of a log that the gateway could not map.
-    Line {
-        /// The log and the offset of the line.
-        origin: String,
-        /// The line, or its start.
+    /// A record in the file of a gateway or a forwarder.
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The ID within the file.
+        id: String,
+        /// The record's place in its source, or its destination in a sink.
+        place: String,
+        /// The record, or its start.
         content: Vec<u8>,
     },
 }
@@ -102,6 +100,23 @@ impl DlqEntry {
         Some(Self { queue, name, time_ms, code, note, events, source })
     }
 
+    /// Converts a dead letter of a file.
+    pub fn of_file(path: &Path, letter: dead_file::DeadLetter) -> Self {
+        let queue = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = format!("{queue}/{}", letter.id);
+        let content = letter.content();
+        let source = Source::File { path: path.to_owned(), id: letter.id, place: letter.place, content };
+        Self {
+            queue,
+            name,
+            time_ms: letter.time_ms,
+            code: letter.code,
+            note: letter.reason,
+            events: Vec::new(),
+            source,
+        }
+    }
+
     /// Returns whether the sequence numbers are used or skipped, so that only redrives can apply the events.
     pub fn needs_redrive(&self) -> bool {
         matches!(self.source, Source::Rejected(_)) || self.code == Code::EventSeqUsed.name()
@@ -112,24 +127,11 @@ impl DlqEntry {
         self.events.iter().map(|event| event.id())
     }
 
-    /// Returns whether the gateway has written the dead letter, for a record that gave no event.
-    pub fn is_of_gateway(&self) -> bool {
-        self.queue != REJECTED_TOPIC && !INBOUND_DLQ_TOPICS.contains(&self.queue.as_str())
-    }
-
-    /// Returns whether a gateway has left the record out, as it does for a source that encrypts.
-    pub fn lacks_record(&self) -> bool {
-        let has_headers = matches!(&self.source, Source::Record { record, .. } if !record.headers.is_empty());
-        self.is_of_gateway() && self.content().is_empty() && !has_headers
-    }
-
     /// Returns the original bytes.
     pub fn content(&self) -> &[u8] {
         match &self.source {
             Source::Record { record, .. } => record.value.as_deref().unwrap_or_default(),
-            Source::Rejected(content) | Source::Entry { content, .. } | Source::Line { content, .. } => {
-                content
-            }
+            Source::Rejected(content) | Source::File { content, .. } => content,
         }
     }
 }

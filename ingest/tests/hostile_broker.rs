@@ -1,24 +1,13 @@
 //! Tests against a broker that sends extreme offsets and invalid strings. A proxy alters the embedded
 //! broker's responses.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Instant;
-
-use cybermesh_effects::Account;
-use cybermesh_effects::items::{event, signed};
-use cybermesh_gateway::{
-    BatchKeys, DenyClauses, Gateway, GatewaySigner, Settings, Source, StreamProgress, UnsignedEvent,
-};
 use cybermesh_ingest::kafka::{
-    Connection, EmbeddedBroker, InboundConsumer, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
+    Connection, EmbeddedBroker, Group, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
 };
-use cybermesh_ingest::source::Limits;
-use cybermesh_proto::{Digest, Kid};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use crate::common::instant_node::{InstantNode, TIMEOUT};
+use crate::common::{join, next_record};
 use crate::proxy;
 
 const TOPIC: &str = "ai.anomalies.v1";
@@ -41,26 +30,19 @@ fn altered(broker: &EmbeddedBroker, honest: &[u8], hostile: &[u8]) -> Connection
 }
 
 #[test]
-fn three_partitions_that_end_at_the_largest_offset_are_read_and_counted() {
-    let broker = broker(&[spec(TOPIC, 3), spec("ai.anomalies.v1.dlq", 1)]);
-    let det = Account::producer("det-1", "acme");
+fn partition_that_ends_at_the_largest_offset_is_read_and_measured() {
+    let broker = broker(&[spec(TOPIC, 1)]);
+    let tp = TopicPartition { topic: TOPIC.into(), partition: 0 };
     let writer = Sender::new(&Connection { bootstrap: broker.address(), ..Connection::default() }).unwrap();
-    let mut ends = BTreeMap::new();
-    for number in 0..3 {
-        let events = (1..=7).map(|seq| {
-            let value = signed(&det, &event(&det, number, seq, 1, "mailbox", "x@y")).bytes().to_vec();
-            (TopicPartition { topic: TOPIC.into(), partition: number }, value)
-        });
-        writer.write_all(&events.collect::<Vec<_>>()).unwrap();
-        ends.insert(TopicPartition { topic: TOPIC.into(), partition: number }, 7);
-    }
+    writer.write_all(&vec![(tp.clone(), vec![1]); 7]).unwrap();
+
     // An offset response contains the timestamp -1, followed by the offset.
     let end = |offset: i64| [(-1_i64).to_be_bytes(), offset.to_be_bytes()].concat();
-    let connection = altered(&broker, &end(7), &end(i64::MAX));
-    let mut sources = InboundConsumer::new(&connection, "cybermesh-1", &[TOPIC], Limits::default()).unwrap();
-    let mut node = InstantNode::default();
-    node.read_until(&mut sources, &ends);
-    assert_eq!((sources.take_stats().lag, node.submitted.len()), (u64::MAX, 21));
+    let group = join(&altered(&broker, &end(7), &end(i64::MAX)), TOPIC);
+    for offset in 0..7 {
+        assert_eq!(next_record(&group).offset, offset);
+    }
+    assert_eq!(group.ends(vec![tp.clone()])[&tp], i64::MAX.unsigned_abs());
 }
 
 #[test]
@@ -75,46 +57,19 @@ fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
     assert_eq!(reader.partitions(TOPIC).unwrap(), [0, 1]);
 }
 
-/// A signer that records whether the gateway queried the chain.
-struct QueryRecorder(bool);
-
-impl GatewaySigner for QueryRecorder {
-    fn producer(&self, _source: &Source) -> Result<(Kid, Arc<DenyClauses>), String> {
-        Ok((Kid(Digest::ZERO), Arc::default()))
-    }
-
-    fn keys(&self, _source: &Source, _names: &[String]) -> Option<BatchKeys> {
-        Some(BatchKeys::default())
-    }
-
-    fn sign(&mut self, _source: &Source, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {
-        Ok(events.into_iter().map(|event| event.bytes).collect())
-    }
-
-    fn progress(&mut self, _source: &Source, _stream: u32) -> Result<StreamProgress, String> {
-        self.0 = true;
-        Ok(StreamProgress { highest_seq: 0, decided_at_ms: 0, read_at_ms: 0 })
-    }
-}
-
 #[test]
-fn a_gateway_asks_the_chain_when_the_metadata_of_its_offset_is_not_utf8() {
+fn metadata_of_an_offset_that_is_not_utf8_counts_as_empty() {
     let broker = broker(&[spec("alerts", 1)]);
-    let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', preset = 'ocsf' }";
-    let settings = Settings::parse(&format!("network = 'n'\ntenant = 'acme'\nsource = [{source}]")).unwrap();
     let mut offsets = TopicPartitionList::new();
     let mut offset = offsets.add_partition("alerts", 0);
     offset.set_offset(Offset::Offset(0)).unwrap();
     offset.set_metadata("mangled");
     let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", broker.address()).set("group.id", &settings.group);
+    config.set("bootstrap.servers", broker.address()).set("group.id", "gateway");
     config.create::<BaseConsumer>().unwrap().commit(&offsets, CommitMode::Sync).unwrap();
 
-    let mut gateway = Gateway::new(&altered(&broker, b"mangled", b"\xffangled"), &settings, "one").unwrap();
-    let mut recorder = QueryRecorder(false);
-    let started = Instant::now();
-    while !recorder.0 {
-        gateway = gateway.poll(&mut recorder).unwrap();
-        assert!(started.elapsed() < TIMEOUT, "the gateway got no partition");
-    }
+    let connection = altered(&broker, b"mangled", b"\xffangled");
+    let group = Group::join(&connection, "gateway", &["alerts"], true).unwrap();
+    let tp = TopicPartition { topic: "alerts".into(), partition: 0 };
+    assert_eq!(group.committed([&tp]).unwrap()[&tp].metadata, "");
 }

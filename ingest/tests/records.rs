@@ -3,7 +3,7 @@
 
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::commits::{CommitsRecord, decode_value, encode_value};
-use cybermesh_proto::consensus::{EpochChange, OutboxHeads};
+use cybermesh_proto::consensus::OutboxHeads;
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Code, Count, Epoch};
@@ -219,88 +219,6 @@ fn retired_keys_cannot_rewrite_history() {
     }
     assert!(records.poll(&AcceptAll).iter().all(|read| read.status == RecordStatus::Next));
     assert_refuses_retired_keys(&mut saved, &mut records);
-}
-
-/// Returns a verifier that knows both epochs and has consumed no commits record, but starts after the last one.
-fn resumed(saved: &mut Saved) -> RecordVerifier {
-    let epochs = saved.chain.topics.epochs();
-    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
-    let from = saved.chain.heads().into_iter().map(|(partition, head)| (partition, Some(head)));
-    let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, from, 10_000);
-    records.push(epochs, 0, saved.of(epochs)[0].clone());
-    assert_eq!(records.poll(&AcceptAll)[0].status, RecordStatus::Next);
-    records
-}
-
-#[test]
-fn retired_keys_cannot_rewrite_history_after_a_restart() {
-    let mut saved = Saved::new();
-    let mut records = resumed(&mut saved);
-    records.resume_after(saved.chain.height());
-    assert_refuses_retired_keys(&mut saved, &mut records);
-}
-
-#[test]
-fn retired_keys_cannot_extend_the_history_before_a_snapshot() {
-    let mut saved = Saved::new();
-    let commits = saved.chain.topics.commits();
-    let last: CommitsRecord = decode_value(saved.of(commits).last().unwrap()).unwrap();
-    let mut records = resumed(&mut saved);
-    records.trust_heads(last.decision.height, last.heads);
-    assert_refuses_retired_keys(&mut saved, &mut records);
-}
-
-#[test]
-fn retired_keys_cannot_extend_their_epoch_before_its_end_is_published() {
-    let mut saved = Saved::new();
-    let (commits, epochs) = (saved.chain.topics.commits(), saved.chain.topics.epochs());
-    let end = decode_value::<EpochChange>(&saved.of(epochs)[0]).unwrap().decision;
-    let mut forged: CommitsRecord = decode_value(&saved.of(commits)[1]).unwrap();
-    forged.decision.height = end.height.next();
-    forged.decision_proof = DecisionProof::Certificate(certificate(&forged.decision));
-    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
-    let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, [], 10_000);
-    records.trust_end(&end);
-    records.push(commits, 0, encode_value(&forged));
-    let status = records.poll(&AcceptAll).remove(0).status;
-    assert!(
-        matches!(&status, RecordStatus::Refused(one) if one.code == Code::ReceiptEpochEnded),
-        "{status:?}"
-    );
-
-    let mut forged: EpochChange = decode_value(&saved.of(epochs)[0]).unwrap();
-    forged.decision.height = end.height.next();
-    forged.certificate = certificate(&forged.decision);
-    records.push(epochs, 0, encode_value(&forged));
-    let status = records.poll(&AcceptAll).remove(0).status;
-    assert!(
-        matches!(&status, RecordStatus::Refused(one) if one.code == Code::ReceiptEpochChangeFork),
-        "{status:?}"
-    );
-    assert_eq!(records.last(epochs), Some(0));
-}
-
-#[test]
-fn trusted_heads_refuse_exactly_the_old_records_above_them() {
-    let mut saved = Saved::new();
-    let (commits, busy) = (saved.chain.topics.commits(), saved.busy());
-    let mut commit = |index: usize| decode_value::<CommitsRecord>(&saved.of(commits)[index]).unwrap();
-    let (early, late) = (commit(1), commit(4));
-    let first_refused = |height, heads| {
-        let from = saved.chain.topics.partitions().map(|one| (one, Some(0)));
-        let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
-        let mut records = RecordVerifier::new(saved.chain.topics.clone(), light_client, from, 10_000);
-        records.trust_heads(height, heads);
-        for (partition, values) in &saved.topics {
-            (1..).zip(values).for_each(|(seq, value)| records.push(*partition, seq, value.clone()));
-        }
-        let mut read = records.poll(&AcceptAll).into_iter();
-        read.find(|one| one.partition == busy && one.status != RecordStatus::Next).map(|one| one.offset)
-    };
-    assert_eq!(first_refused(late.decision.height, late.heads), None);
-    // With these heads, the proven records between both heights look like the work of retired keys.
-    let head = busy.head(&early.heads);
-    assert_eq!(first_refused(late.decision.height, early.heads), Some(head + 1));
 }
 
 #[test]

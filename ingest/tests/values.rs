@@ -10,7 +10,7 @@ use cybermesh_fixtures::events::{anomaly, bundle};
 use cybermesh_ingest::dlq_entry::DlqEntry;
 use cybermesh_ingest::kafka::TopicPartition;
 use cybermesh_ingest::source::{
-    DEAD_LETTER_HEADERS, Record, bundle_bytes, bundle_meta, dead_letter, dead_letter_ref,
+    DEAD_LETTER_HEADERS, Record, bundle_bytes, dead_letter, decode_bundle, parse_dead_letter,
 };
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{Code, Refusal};
@@ -48,8 +48,12 @@ fn a_bundle_is_found_in_every_shape() {
     for (shape, value) in shapes {
         let record = record(value);
         assert_eq!(bundle_bytes(&record).unwrap(), event, "{shape}");
-        let meta = bundle_meta(&record).unwrap();
-        assert_eq!(Vec::from_iter(meta.events.iter().map(|event| event.seq)), [7, 8], "{shape}");
+        let bundle = decode_bundle(&record).unwrap();
+        assert_eq!(
+            Vec::from_iter(bundle.events().iter().map(|signed| signed.event().seq)),
+            [7, 8],
+            "{shape}"
+        );
     }
 }
 
@@ -78,9 +82,9 @@ fn invalid_values_are_refused_with_their_codes() {
         ("excessive nesting", [br#"{"a":"#.to_vec(), vec![b'['; 100_000]].concat(), Code::EventMalformed),
     ];
     for (what, value, code) in cases {
-        assert_eq!(bundle_meta(&record(value)).unwrap_err().code, code, "{what}");
+        assert_eq!(decode_bundle(&record(value)).unwrap_err().code, code, "{what}");
     }
-    assert_eq!(bundle_meta(&Record::default()).unwrap_err().code, Code::EventUnsigned, "a tombstone");
+    assert_eq!(decode_bundle(&Record::default()).unwrap_err().code, Code::EventUnsigned, "a tombstone");
 }
 
 #[test]
@@ -108,22 +112,20 @@ fn any_record() -> impl Strategy<Value = Record> {
 
 proptest! {
     #[test]
-    fn dead_letter_identifies_its_source_record(record in any_record(), other in any_record()) {
+    fn dead_letter_identifies_its_source_record(record in any_record()) {
         let refusal = Refusal::new(Code::EventMalformed, "why");
         let written = dead_letter("ai.anomalies.v1", 5, &record, &refusal);
         prop_assert_eq!((&written.key, &written.value), (&record.key, &record.value));
         prop_assert_eq!(written.headers.len(), record.headers.len() + DEAD_LETTER_HEADERS);
-        let source_ref = dead_letter_ref(&written).unwrap();
-        prop_assert_eq!((source_ref.partition, source_ref.offset, source_ref.hash), (5, record.offset, record.hash()));
-        let same = Record { offset: 0, ..record.clone() } == Record { offset: 0, ..other.clone() };
-        prop_assert_eq!(record.hash() == other.hash(), same);
+        let parsed = parse_dead_letter(written).unwrap();
+        prop_assert_eq!((parsed.partition, parsed.record), (5, record));
     }
 
     #[test]
     fn arbitrary_records_cause_no_panic(value: Vec<u8>, framed: bool, headers in any_record()) {
         let value = if framed { [&[0, 0, 0, 0, 1][..], &value].concat() } else { value };
-        let _meta = bundle_meta(&record(value));
-        let _dead_letter = dead_letter_ref(&headers);
+        let _bundle = decode_bundle(&record(value));
+        let _dead_letter = parse_dead_letter(headers);
     }
 }
 
@@ -137,9 +139,11 @@ fn large_record_is_truncated_and_keeps_a_unique_hash() {
     };
     let written = dead_letter("ai.anomalies.v1", 0, &large(2), &refusal);
     assert!(written.memory_size() < 10_000);
-    let hash = dead_letter_ref(&written).unwrap().hash;
-    assert_eq!(hash, large(2).hash());
-    assert_ne!(hash, large(3).hash());
+
+    let hash = |letter: Record| {
+        letter.headers.into_iter().find(|(name, _)| name == "cybermesh.whole.sha256").unwrap()
+    };
+    assert_ne!(hash(written), hash(dead_letter("ai.anomalies.v1", 0, &large(3), &refusal)));
 }
 
 #[test]
@@ -150,5 +154,10 @@ fn empty_headers_count_towards_the_size() {
     let refusal = Refusal::new(Code::EventMalformed, "no event");
     let dead_letter = dead_letter("ai.anomalies.v1", 3, &record, &refusal);
     assert!(dead_letter.memory_size() < 10_000, "the dead letter must fit the broker's size limit");
-    assert_eq!(dead_letter_ref(&dead_letter).unwrap().hash, record.hash());
+    assert_eq!(parse_dead_letter(dead_letter).unwrap().original_len, Some(980_000));
+}
+
+#[test]
+fn empty_record_has_a_size() {
+    assert!(Record::default().memory_size() >= size_of::<Record>());
 }

@@ -52,7 +52,7 @@ function nodeCells({ kind, principal, from, method, object, tenant, result, reas
     [isolated(principal || 'unknown'), note(isolated(from))],
     [isolated(method || kind), !method.endsWith(object) && note(withShortHashes(object, false))],
     tenant,
-    [kind === 'source_gap' ? toned('failed', 'lost') : toned(result === 'ok' ? 'ok' : 'failed', isolated(result)), reason && note(isolated(reason))],
+    [toned(result === 'ok' ? 'ok' : 'failed', isolated(result)), reason && note(isolated(reason))],
     number(count),
   ];
 }

@@ -12,10 +12,6 @@ const TEMPLATES = [
   'cybermesh audit list',
   'cybermesh config show --home {home}',
   'cybermesh debug report --home {home}',
-  'cybermesh dlq retry --all --code {code}',
-  'cybermesh dlq retry --all --code {code} --key SERVICE_KEY_FILE',
-  'cybermesh dlq stats',
-  'cybermesh doctor --home {home}',
   'cybermesh producer list',
   'cybermesh quota show',
   'cybermesh reader extend --help',
@@ -31,8 +27,7 @@ const TEMPLATES = [
 ];
 /** Each argument is one word for a shell, and cannot begin an option. */
 const HOME = String.raw`(?:/[\p{L}\p{N}/._-]*|'/[\p{L}\p{N}/._ @+,:=~-]*')`;
-const CODE = '[a-z][a-z0-9._]*';
-const KNOWN = new RegExp(`^(?:${TEMPLATES.join('|').replaceAll('{home}', HOME).replaceAll('{code}', CODE)})$`, 'u');
+const KNOWN = new RegExp(`^(?:${TEMPLATES.join('|').replaceAll('{home}', HOME)})$`, 'u');
 
 /** Returns a node's command with its Copy button, or a note if the command is unknown. @param {string} text */
 export function suggestedCommand(text) {

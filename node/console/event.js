@@ -14,7 +14,7 @@ import { refusalAsValue } from './view.js';
 /** @import { Chain } from './chain.js' */
 /** @import { Content } from './dom.js' */
 /** @import { Event, Record, Subject } from 'answers' */
-/** @import { ItemDetails, ItemResult, Kafka, ReceiptReport, Result } from './types.js' */
+/** @import { ItemDetails, ItemResult, ReceiptReport, Result } from './types.js' */
 /** @import { View } from './view.js' */
 
 /** The page shows the first 4,096 characters of a payload. The receipt has all of it. */
@@ -55,27 +55,15 @@ function effect({ score, rule, message }) {
     rule.origin === 'policy' && !rule.lifted && [' The cause is ', isolated(rule.reason), '.']);
 }
 
-/** @param {Record[]} records @param {Kafka | ApiError} kafka */
-function kafkaStep(records, kafka) {
-  const known = kafka instanceof ApiError ? null : kafka;
-  if (known && !known.enabled) return stepItem('neutral', 'Not written to Kafka', h('p', {}, 'This node has no Kafka. Its streams carry the records.'));
-  if (records.length === 0) return stepItem('neutral', 'No record for Kafka', h('p', {}, 'The node reports no record of this item that you may read.'));
-  const states = records.map(({ topic, partition, seq }) => {
-    const offset = known?.outbound.find((one) => one.topic === topic && one.partition === partition)?.offset ?? null;
-    if (offset !== null && seq <= offset) return 'written';
-    // While this node's bridge is down, another bridge may have written the record.
-    return offset === null || known?.bridge === 'down' ? 'unknown' : 'waiting';
-  });
-  const written = states.every((one) => one === 'written');
-  const title = written ? 'Written to Kafka' : states.includes('waiting') ? 'Waiting for Kafka' : 'Decided for Kafka';
-  return stepItem(written ? null : 'neutral', title,
-    records.map(({ topic, partition, seq }, index) =>
-      h('p', {}, `${topic}, partition ${partition}, number ${number(seq)}`, !written && `: ${states[index]}`)),
-    note(kafka instanceof ApiError ? `The state of Kafka is unknown. ${kafka.code}: ${kafka.detail}` : 'The state of Kafka is reported by the node, without proof.'));
+/** @param {Record[]} records */
+function recordsStep(records) {
+  if (records.length === 0) return stepItem('neutral', 'No outbound record', h('p', {}, 'The node reports no record of this item that you may read.'));
+  return stepItem(null, 'Outbound records',
+    records.map(({ topic, partition, seq }) => h('p', {}, `${topic}, partition ${partition}, number ${number(seq)}`)));
 }
 
-/** The chain records a time only for the first two steps. @param {ItemDetails} item @param {ReceiptReport | null} report @param {Kafka | ApiError} kafka */
-function timeline(item, report, kafka) {
+/** The chain records a time only for the first two steps. @param {ItemDetails} item @param {ReceiptReport | null} report */
+function timeline(item, report) {
   const { event, details, header } = item;
   const time = (/** @type {string} */ at, /** @type {string} */ source) => h('p', { class: 'muted' }, h('span', { class: 'mono' }, clock(at, 'ms')), `, ${source}`);
   const signers = report?.ok ? report.signers.filter((one) => one.signed).map((one) => one.name) : [];
@@ -91,7 +79,7 @@ function timeline(item, report, kafka) {
     report?.ok
       ? stepItem(null, `Certified by ${signers.length} of ${plural(report.signers.length, 'validator')}`, h('p', {}, `${listed(signers)} signed the decision.`))
       : stepItem('neutral', 'Certified', h('p', {}, 'The node reports a certificate, which this console cannot check.')),
-    kafkaStep(item.records, kafka));
+    recordsStep(item.records));
 }
 
 /** Says what a finding does now. The records of its block show only the changes at that time. @param {Event} event @param {Result<Subject> | ApiError} result */
@@ -205,10 +193,7 @@ export function eventPage(view) {
     if (!id) return view.show(lead('This is not the id of an event.', h('p', {}, 'An id has 64 hexadecimal digits.')));
     const idLine = h('p', { class: 'mono muted' }, `event ${id}`);
     const chain = await view.chain();
-    const [result, kafka] = await Promise.all([
-      chain.event(id, view.signal).catch(refusalAsValue),
-      view.api.json('/v1/kafka', {}, view.signal).catch(refusalAsValue),
-    ]);
+    const result = await chain.event(id, view.signal).catch(refusalAsValue);
     if (result instanceof ApiError) {
       if (result.status !== 404 && result.status !== 410) throw result;
       const others = h('p', {}, 'The same digits could name a ', h('a', { href: href(['subject', 'file', id]) }, 'file'), ' or a ',
@@ -225,7 +210,7 @@ export function eventPage(view) {
       lead(conclusion(result.value), !outcome.is_final && h('p', {}, COPY_REJECTED), idLine),
       hasScore && effectCard(event, await chain.score(event.entity_kind, event.entity_value, event.tenant, view.signal).catch(refusalAsValue)),
       h('div', { class: 'columns' },
-        h('div', { class: 'stack' }, card('Timeline', timeline(result.value, result.report, kafka)), event && content(event, result.value.details)),
+        h('div', { class: 'stack' }, card('Timeline', timeline(result.value, result.report)), event && content(event, result.value.details)),
         proof));
   });
 }

@@ -59,8 +59,7 @@ function figures(height, now) {
     figure('Height', height ? blockLink(height) : number(height), 'certified'),
     figure('Finality, p50', duration(now?.finality_p50_ms), idle ? 'no event in the last minute' : `p99 ${duration(now?.finality_p99_ms)}`),
     figure('Events', number(now?.events_per_s), 'per second'),
-    figure('Waiting', number(now?.waiting), now?.waiting ? `oldest ${duration(now.oldest_waiting_ms)}` : 'items'),
-    figure('Kafka lag', number(now?.kafka_lag), 'records'));
+    figure('Waiting', number(now?.waiting), now?.waiting ? `oldest ${duration(now.oldest_waiting_ms)}` : 'items'));
 }
 
 /** @param {Result<Validators> | ApiError} result @param {Health | null} health */

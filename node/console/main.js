@@ -10,7 +10,6 @@ import { eventPage } from './event.js';
 import { clock, parseHash, plural, sentence, short } from './format.js';
 import { healthPage } from './health.js';
 import { blockPage, casePage } from './items.js';
-import { kafkaPage } from './kafka.js';
 import { livePage } from './live.js';
 import { overviewPage } from './overview.js';
 import { explanation, facts, isTooNew, lead, mark, toned } from './parts.js';
@@ -43,7 +42,6 @@ const PAGES = new Map([
   ['coverage', [coveragePage, '#/agents']],
   ['audit', [auditPage, '#/audit']],
   ['validators', [validatorsPage, '#/validators']],
-  ['kafka', [kafkaPage, '#/kafka']],
   ['health', [healthPage, '#/health']],
 ]);
 

@@ -126,18 +126,13 @@
 /** @typedef {{check: string, state: 'ok'|'warning'|'failed', seen: string, remedy: string|null, command: string|null}} Check */
 /**
  * @typedef {{events_per_s: number|null, finality_p50_ms: number|null, finality_p99_ms: number|null,
- *   waiting: number|null, kafka_lag: number|null}} Load
+ *   waiting: number|null}} Load
  */
 /**
  * @typedef {{node: string|null, time_ms: number, state: string, checks: Check[],
  *   current: Load & {oldest_waiting_ms: number|null}}} Health
  */
 /** @typedef {{rows: (Load & {time_ms: number, height: number|null})[]}} History */
-/** @typedef {{topic: string, partition: number, offset: number|null, lag: number|null}} Partition */
-/**
- * @typedef {{enabled: boolean, bridge: 'up'|'down'|null, leads: boolean, inbound: Partition[], outbound: Partition[],
- *   dead_letters: {code: string, meaning: string, count: number, command: string|null}[], dead_letters_complete: boolean}} Kafka
- */
 /**
  * An event of a search or a stream, or an item of a block. In a stream, a rejected event has no `event`.
  * @typedef {{id: string|null, kind?: string, height?: number, time: string, outcome: Outcome, event?: Event|null,

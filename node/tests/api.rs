@@ -230,7 +230,7 @@ async fn oversized_load_message_fails_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unread_loads_block_neither_other_clients_nor_bus() {
+async fn unread_loads_block_neither_other_clients_nor_the_node() {
     let node = Node::new();
     let (engine, chain) = (node.engine.clone(), node.chain_id());
     let events: Vec<_> = (1..=40).map(|seq| node.event(seq)).collect();
@@ -245,8 +245,8 @@ async fn unread_loads_block_neither_other_clients_nor_bus() {
     }
     for pair in events.chunks(2) {
         timeout(TIMEOUT, honest.submit(&pair[0])).await.unwrap().unwrap();
-        let from_kafka = engine.submit(Submitter::Bus, ItemKind::Event, pair[1].bytes().to_vec());
-        timeout(TIMEOUT, from_kafka).await.unwrap().unwrap();
+        let from_node = engine.submit(Submitter::Reports, ItemKind::Event, pair[1].bytes().to_vec());
+        timeout(TIMEOUT, from_node).await.unwrap().unwrap();
     }
 }
 

@@ -68,7 +68,6 @@ async fn only_clients_of_the_authority_are_served() {
         node.engine.clone(),
         cybermesh_server::api::http::AnsweringNode::alone("node-1"),
         listener,
-        None,
         std::future::pending(),
     ));
     let chain = node.chain_id();

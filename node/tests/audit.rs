@@ -21,7 +21,7 @@ use crate::common;
 const UNHEALTHY: i32 = 3;
 const CHANGED: i32 = 6;
 
-/// Four validators without a bus.
+/// Four validators.
 struct Cluster {
     local: launch::Nodes,
 }

@@ -4,6 +4,7 @@ mod agent_faults;
 mod agents;
 mod backups;
 mod bench;
+mod bridges;
 mod corrections;
 mod dead_letters;
 mod encryption;
@@ -320,7 +321,7 @@ fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
         ("other", "acme", "producers/edge-1.key", "network other, but the key is registered for cybermesh"),
         ("cybermesh", "acme", "unknown.key", "is not registered"),
     ] {
-        let source = "{ topic = 'alerts', number = 0, to = 'ai.anomalies.v1', preset = 'ocsf' }";
+        let source = "{ topic = 'alerts', number = 0, preset = 'ocsf' }";
         let settings = format!("network = '{network}'\ntenant = '{tenant}'\nsource = [{source}]");
         std::fs::write(dev.path("gateway.toml"), settings).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
@@ -372,7 +373,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     let words = queries.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
     let names = words.filter(|word| word.starts_with("cybermesh_") || word.starts_with("process_"));
     // The tests of the other programs cover their metrics.
-    let others = ["cybermesh_forward_", "cybermesh_gateway_", "cybermesh_backup_"];
+    let others = ["cybermesh_bridge_", "cybermesh_forward_", "cybermesh_gateway_", "cybermesh_backup_"];
     let names = names.filter(|name| !others.iter().any(|prefix| name.starts_with(prefix)));
     let unknown: Vec<_> =
         names.filter(|name| !measured(&format!("{name} ")) && !measured(&format!("{name}{{"))).collect();

@@ -3,6 +3,7 @@
 mod forged_answers;
 mod forged_heights;
 mod forged_lists;
+mod forged_loads;
 mod forged_rules;
 
 use std::process::Command;
@@ -40,6 +41,7 @@ struct ForgingProxy {
     forgery: Arc<Mutex<Option<Forgery>>>,
     heights: Arc<Mutex<Option<StreamForgery>>>,
     withheld: Arc<Mutex<Vec<pb::SubmitRequest>>>,
+    load_reply: Arc<Mutex<pb::LoadReply>>,
 }
 
 impl ForgingProxy {
@@ -62,7 +64,7 @@ macro_rules! forward_calls {
             type AgentStateStream = Streaming<pb::AgentUpdate>;
             type AgentEventsStream = Streaming<pb::AgentUpdate>;
             type HeightsStream = Pages;
-            type LoadStream = ReceiverStream<Result<pb::LoadReply, Status>>;
+            type LoadStream = futures::stream::BoxStream<'static, Result<pb::LoadReply, Status>>;
             type SnapshotStream = tokio_stream::Iter<std::vec::IntoIter<Result<pb::SnapshotReply, Status>>>;
 
             $(async fn $call(&self, request: Request<pb::$request>) -> Result<Response<pb::$reply>, Status> {
@@ -119,9 +121,10 @@ macro_rules! forward_calls {
 
             async fn load(
                 &self,
-                _: Request<Streaming<pb::LoadRequest>>,
+                request: Request<Streaming<pb::LoadRequest>>,
             ) -> Result<Response<Self::LoadStream>, Status> {
-                Err(Status::unimplemented("unused in this test"))
+                let reply = self.load_reply.lock().unwrap().clone();
+                Ok(Response::new(forged_loads::replies(request.into_inner(), reply)))
             }
         }
     };
@@ -146,6 +149,7 @@ struct ProxiedClient {
     forgery: Arc<Mutex<Option<Forgery>>>,
     heights: Arc<Mutex<Option<StreamForgery>>>,
     withheld: Arc<Mutex<Vec<pb::SubmitRequest>>>,
+    load_reply: Arc<Mutex<pb::LoadReply>>,
     _stop: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -158,12 +162,14 @@ impl ProxiedClient {
         let forgery = Arc::new(Mutex::new(None));
         let heights = Arc::new(Mutex::new(None));
         let withheld = Arc::default();
+        let load_reply = Arc::default();
         let proxy = ForgingProxy {
             node: NodeClient::new(channel.clone()),
             channel,
             forgery: Arc::clone(&forgery),
             heights: Arc::clone(&heights),
             withheld: Arc::clone(&withheld),
+            load_reply: Arc::clone(&load_reply),
         };
         // `TCP_NODELAY` keeps the hundreds of small replies fast.
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap().with_nodelay(Some(true));
@@ -176,7 +182,7 @@ impl ProxiedClient {
         );
         let client =
             Client::connect(&Channels::default(), &endpoint_at(&address), node.chain_id()).await.unwrap();
-        Self { address, client, forgery, heights, withheld, _stop: stop }
+        Self { address, client, forgery, heights, withheld, load_reply, _stop: stop }
     }
 
     fn forge(&self, forgery: impl Fn(&mut Vec<u8>) + Send + Sync + 'static) {
@@ -278,14 +284,23 @@ async fn valid_reply_to_another_request_is_refused() {
     noticed.push(("the receipt of another event", is_invalid(proxied.client.item(mine, 0).await)));
 
     let (from, below) = keys::below(Space::Keys, None);
-    proxied
-        .replace_reply(honest.client.raw().rows(pb::RowsRequest { from, below, height: 0, limit: 0 }).await);
+    proxied.replace_reply(
+        honest
+            .client
+            .raw()
+            .rows(pb::RowsRequest { from, below, height: 0, limit: 0, keys: Vec::new() })
+            .await,
+    );
     let rules = proxied.client.rows(keys::below(Space::Rules, None), 0).await;
     noticed.push(("rows of another range", is_invalid(rules)));
 
     let epochs = keys::below(Space::Epochs, None);
     let (from, below) = epochs.clone();
-    let answer = honest.client.raw().rows(pb::RowsRequest { from, below, height: 0, limit: 1 }).await;
+    let answer = honest
+        .client
+        .raw()
+        .rows(pb::RowsRequest { from, below, height: 0, limit: 1, keys: Vec::new() })
+        .await;
     let mut answer = answer.unwrap();
     let proof: StateProof = decode_canonical(&answer.get_ref().proofs[0]).unwrap();
     answer.get_mut().next = proof.key.as_slice().to_vec();

@@ -34,13 +34,21 @@ fn all_tenants_without_consumer_grants_nothing() {
 }
 
 #[test]
-fn node_writes_all_outbound_topics_and_no_source_topic() {
-    let (_, calls) = requested("node-1 User:node-1");
+fn bridge_writes_all_outbound_topics_and_no_source_topic() {
+    let (_, calls) = requested("ann User:ann");
     let write = calls.lines().find(|call| call.contains("Write")).unwrap();
     assert_eq!(
         (write.matches("control.").count(), write.contains("ai.anomalies.v1 ")),
         (9, false),
         "{write}"
     );
-    assert!(calls.ends_with("--group cybermesh-node-1\n"), "{calls}");
+}
+
+#[test]
+fn bridge_reads_only_the_sources_the_commits_and_its_own_groups() {
+    let (_, calls) = requested("ann User:ann");
+    let reads = calls.lines().filter_map(|call| Some(call.split_once("--operation Read ")?.1));
+    let topics =
+        "--topic ai.anomalies.v1 --topic ai.evidence.v1 --topic ai.policy.v1 --topic control.commits.v1";
+    assert_eq!(Vec::from_iter(reads), [topics, "--resource-pattern-type prefixed --group ann."]);
 }

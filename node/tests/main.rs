@@ -6,7 +6,6 @@ mod api;
 mod api_memory;
 mod api_tls;
 mod audit;
-mod bridge_session;
 mod cli;
 mod cli_access;
 mod cli_policies;

@@ -7,7 +7,6 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 
-use crate::common::{Workspace, run};
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::hash::sha256;
@@ -17,6 +16,8 @@ use cybermesh_proto::{Digest, PROTOCOL_VERSION};
 use cybermesh_server::home::{ClusterPlan, Home, ProducerPlan, make_cluster};
 use cybermesh_support::until;
 use serde_json::Value;
+
+use crate::common::{Workspace, run};
 
 /// Applies `change` to a new cluster and returns the failure of `config check` on node 1. `start` and
 /// `doctor` must report the same failure.
@@ -305,7 +306,7 @@ fn doctor_reports_failed_checks_with_remedies() {
 fn required_encryption_stops_the_start_and_fails_doctor_on_a_plain_device() {
     let workspace = Workspace::new();
     // This part is not encrypted, even if the machine's disk is.
-    std::os::unix::fs::symlink("/dev/null", workspace.home(1).join("data/spool")).unwrap();
+    std::os::unix::fs::symlink("/dev/null", workspace.home(1).join("data/audit")).unwrap();
     let state = |variables: &[(&str, &str)]| {
         let output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], variables);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();

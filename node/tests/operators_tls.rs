@@ -150,7 +150,7 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
         cluster(["127.0.0.1"; 4], port, &["--open-keys"]),
     );
     let net = ours.path().join("net");
-    let node = cybermesh_server::run::start(&net.join("node-1"), &[], false, false).await.unwrap();
+    let node = cybermesh_server::run::start(&net.join("node-1"), &[], false).await.unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let running = tokio::spawn(node.run_until(async { drop(stopped.await) }));
 

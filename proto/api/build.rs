@@ -11,7 +11,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let files = [
         "api/v1/node",
         "api/v1/query",
-        "api/v1/bridge",
         "control/v1/record",
         "control/v1/topics",
         "control/v1/governance",

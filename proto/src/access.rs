@@ -57,8 +57,8 @@ numbered! {
         Node = 16 "node",
         /// Audit logs, rights and governance transactions.
         Audit = 32 "audit",
-        /// The place of a node's bridge, which submits events and reads the records of all tenants.
-        Bridge = 64 "bridge",
+        /// Whole heights, with the outbound records of all tenants.
+        Records = 64 "records",
     }
 }
 
@@ -69,13 +69,13 @@ pub struct Permissions(u8);
 
 /// The roles with which every chain begins, sorted by name.
 pub const FIRST_ROLES: [(&str, &[Permission]); 8] = {
-    use Permission::{Audit, Bridge, Chain, Events, Node, Rules, Submit};
+    use Permission::{Audit, Chain, Events, Node, Records, Rules, Submit};
     [
         (ADMINISTRATOR, &Permission::ALL),
         ("agent", &[Chain, Rules, Submit]),
         ("analyst", &[Chain, Events, Rules, Submit]),
-        ("auditor", &[Chain, Events, Rules, Node, Audit]),
-        ("bridge", &[Chain, Bridge]),
+        ("auditor", &[Chain, Events, Rules, Node, Audit, Records]),
+        ("bridge", &[Chain, Submit, Records]),
         ("operator", &[Chain, Events, Rules, Submit, Node]),
         ("producer", &[Chain, Submit]),
         ("viewer", &[Chain, Events, Rules]),

@@ -1,8 +1,6 @@
 //! The value of a record on `control.commits.v1`. Each height with outbound records has one commits record.
 //! The commits record is self-authenticating, and proves all other records of its height. Its decision also
 //! names the decision of the previous commits record, and so proves that record.
-//!
-//! A node follows these links when it fetches old records from its peers ([`RecordsRequest`]).
 
 use prost::Message;
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -13,8 +11,8 @@ use crate::message::pb::control::v1::{Commit, NewEpoch};
 use crate::message::{StrictCodes, decode_strict};
 use crate::receipt::DecisionProof;
 use crate::refusal::ensure;
-use crate::wire::{Blob, List, Wire, decode_canonical, encode_canonical};
-use crate::{Code, Count, Refusal};
+use crate::wire::{Wire, decode_canonical, encode_canonical};
+use crate::{Code, Refusal};
 
 /// A commits record.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -131,39 +129,4 @@ pub fn type_of(topic: &str) -> &'static str {
         "control.reputation.v1" => "ScoreMessage",
         _ => "ControlRecord",
     }
-}
-
-/// A response ends once its records reach 2 MiB.
-pub const RESPONSE_BYTES: usize = 2 * 1024 * 1024;
-
-/// A request for the outbound records of heights that precede the requester's stores.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct RecordsRequest {
-    /// The sequence number of the commits record at whose height the response begins.
-    pub commit: Count,
-    /// The number of that height's records that the requester has, including the commits record.
-    pub skip: Count,
-}
-
-/// The outbound records that Kafka may lack, as far as the sender has them.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct RecordsResponse {
-    /// The answered request.
-    pub request: RecordsRequest,
-    /// The sender keeps the heights after this commits record for Kafka. A sender without a bridge has `None`.
-    pub kept_after: Option<Count>,
-    /// The heights, newest first. Each height has its commits record, and then its other records in order.
-    pub records: List<Blob<{ CommitsRecord::BYTES_MAX }>, 16_384>,
-}
-
-impl Wire for RecordsRequest {
-    const NAME: &'static str = "records request";
-    /// The limit covers two numbers.
-    const BYTES_MAX: usize = 32;
-}
-
-impl Wire for RecordsResponse {
-    const NAME: &'static str = "records response";
-    /// The limit covers [`RESPONSE_BYTES`], one more record, and the framing.
-    const BYTES_MAX: usize = 3 * 1024 * 1024;
 }

@@ -75,8 +75,6 @@ domains! {
     BATCH_ID = "cybermesh/batch-id/v1";
     /// Hash of a decision.
     DECISION = "cybermesh/decision/v1";
-    /// Hash of an inbound record as it was read.
-    SOURCE_RECORD = "cybermesh/source-record/v1";
     /// Hash of the newest sequence numbers of all outbound partitions.
     HEADS = "cybermesh/heads/v1";
     /// Signature of a validator over a decision's hash.

@@ -5,7 +5,6 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::commits::{RecordsRequest, RecordsResponse};
 use crate::consensus::{
     Attestation, Batch, BlocksResponse, CatchUpResponse, Evidence, Heartbeat, OwnStatements,
     OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout, Vote,
@@ -108,10 +107,6 @@ kinds! {
     RelayedVote = 20, "relayed-vote", Gossip, RELAY_HEADER_BYTES + Vote::BYTES_MAX;
     /// A timeout, a QC or a TC for such validators.
     RelayedNewView = 21, "relayed-newview", Gossip, RELAY_HEADER_BYTES + Timeout::BYTES_MAX;
-    /// A request for outbound records that Kafka may lack.
-    RecordsRequest = 22, "records-request", Direct, RecordsRequest::BYTES_MAX;
-    /// The requested outbound records.
-    RecordsResponse = 23, "records-response", Payload, RecordsResponse::BYTES_MAX;
 }
 
 /// A relayed message begins with the number of its own kind, and with the time of sending in 8 bytes. Gossip carries

@@ -132,18 +132,6 @@ pub enum Fault {
     RuleFromBuild,
     /// A reducer of the executor panics at an event of type `Planted.Panic.v1`, after it has written.
     ReducerPanics,
-    /// The consumer's offset moves past an event as soon as the event is submitted.
-    PositionBeforeFinality,
-    /// No node takes over an inbound record when the responsible node fails.
-    NoTakeover,
-    /// Dead letters are trusted without validation.
-    DeadLettersTrusted,
-    /// A bridge sends a record before the broker has acknowledged its commits record.
-    RecordBeforeProof,
-    /// Any proven record is accepted as the next record of its partition, even after a gap.
-    TailTrusted,
-    /// A consumer applies duplicate records.
-    RepetitionsApplied,
 }
 
 /// The number of rule counters. Indexes 1 to 18 belong to R1 to R18.

@@ -17,11 +17,11 @@ use crate::family::Family;
 /// A kind of data that has its own oldest retained height.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Floor {
-    /// Blocks, certificates, and the outbound heads of each decision.
+    /// Blocks and certificates.
     Blocks,
     /// Outcomes, their indexes, batches, and audit and outbound leaves.
     Journal,
-    /// Decisions, headers and batch references.
+    /// Decisions, headers, outbound heads and batch references.
     Decisions,
     /// Undo records. The floor is the lowest height that they can restore.
     Undo,

@@ -40,7 +40,7 @@ const OWNER_BYTES_MAX: usize = 1024;
 /// The content of the record's directory at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FoundRecord {
-    /// The bytes of the record file, or an empty vector if the file does not exist.
+    /// The bytes of the record file, or an empty vector if the file is missing or truncated.
     pub bytes: Vec<u8>,
     /// True if the first-boot marker exists, which means that the node has never sent a signed statement.
     pub first_boot: bool,
@@ -108,11 +108,12 @@ impl RecordFile {
             .ok_or_else(|| StateError::damaged(NAME, OWNER_FILE.as_bytes(), "checksum mismatch"))?;
         owner.check("the owner of the safety record", found)?;
         let first_boot = directory.join(MARKER_FILE).exists();
-        let bytes = read(&directory.join(RECORD_FILE), RECORD_BYTES_MAX)?;
-        let file = match bytes {
-            Some(_) => Some(open_synced(directory).map_err(|cause| disk("open", cause))?),
-            None => None,
-        };
+        let path = directory.join(RECORD_FILE);
+        let file = path.exists().then(|| open_synced(directory));
+        let file = file.transpose().map_err(|cause| disk("open", cause))?;
+        // A truncated file may lack any number of writes, so it counts as missing.
+        let bytes = read(&path, RECORD_BYTES_MAX)?.filter(|bytes| bytes.len() == RECORD_BYTES_MAX);
+        let file = file.filter(|_| bytes.is_some());
         // The directory entry of an existing file may not be durable yet, so the first write syncs it.
         let record = Self { directory: directory.to_owned(), file, first_write_pending: true, poison: None };
         Ok((record, FoundRecord { bytes: bytes.unwrap_or_default(), first_boot }))
@@ -146,7 +147,7 @@ impl RecordFile {
         failpoints::hit(Failpoint::RecordBefore);
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(open_record(&self.directory)?),
+            none => none.insert(create_record(&self.directory)?),
         };
         file.write_all_at(bytes, offset as u64)
     }
@@ -193,6 +194,20 @@ fn check_unused(directory: &Path) -> Result<(), StateError> {
 fn open_synced(directory: &Path) -> io::Result<File> {
     let file = open_record(directory)?;
     if failpoints::sync_enabled(SyncKind::Found) {
+        file.sync_data()?;
+        // After a failed sync, Linux caches the unwritten pages as clean. The next read must come from the disk.
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+    }
+    Ok(file)
+}
+
+/// Creates a sparse record file of the full size. A truncated file is emptied first, or its old records would
+/// become valid again.
+fn create_record(directory: &Path) -> io::Result<File> {
+    let file = open_record(directory)?;
+    for length in [0, RECORD_BYTES_MAX as u64] {
+        file.set_len(length)?;
         file.sync_data()?;
     }
     Ok(file)

@@ -53,9 +53,7 @@ fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), St
             }
         }
     }
-    for row in blocks.iter().take(newest.get() as usize).flat_map(|block| &block.applied.outbound) {
-        reader.outbox_above(row.topic, row.partition, row.seq - 1, 1)?;
-    }
+    reader.count_rows("runs")?;
     let events = fixtures::find_all(reader, &fixtures::all_events(reader))?;
     assert_eq!(events.len() as u64, 11 * newest.get());
     reader.audit_leaves(0, 1000)?;

@@ -9,14 +9,14 @@ use cybermesh_state::fixtures::{self, BlockShape, TENANT};
 use cybermesh_state::store::Log;
 use cybermesh_state::{Horizon, StateError, StateStore};
 
-use crate::common::{CASE, TestDir, commit_blocks, commit_one_case, horizon};
+use crate::common::{CASE, TestDir, commit_blocks, commit_one_case, horizon, owner};
 
 #[test]
-fn undo_records_and_heads_follow_their_own_floors() {
+fn undo_records_follow_their_own_floor_and_heads_outlast_blocks() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
     let blocks = commit_blocks(&mut store, &BlockShape::default(), 12);
-    store.prune(&Horizon { undo: Height::new(8), ..horizon(3, 0) }).unwrap();
+    store.prune(&Horizon { undo: Height::new(8), ..horizon(7, 4) }).unwrap();
     drop(store);
     let mut store = dir.open();
     store.compact().unwrap();
@@ -81,8 +81,6 @@ fn pruned_journal_is_invisible_before_and_after_compaction() {
         let floor = Height::new(9);
         assert_eq!(reader.by_correlation_id(TENANT, CASE, None, 1).unwrap().positions[0].height, floor);
         assert!(is_pruned(reader.by_correlation_id(TENANT, CASE, cursor, 1)));
-        assert_eq!(reader.outbox_from(Height::ZERO).unwrap(), Some(floor));
-        assert_eq!(reader.outbox_above(2, 0, 0, 1).unwrap()[0].height, floor);
         assert_eq!(reader.time_of(floor).unwrap(), blocks[8].applied.decision.time_us);
         if round == 0 { reader.flush_index() } else { store.compact() }.unwrap();
     }
@@ -106,7 +104,9 @@ fn logs_and_sequence_numbers_continue_after_their_old_rows_are_deleted() {
     let quiet = BlockShape { items: 0, rows: 0, ..BlockShape::default() };
     commit_blocks(&mut store, &BlockShape::default(), 5);
     let newest = commit_blocks(&mut store, &quiet, 525).pop().unwrap().applied.decision;
-    let heads = |store: &StateStore| Vec::from_iter((0..12).map(|one| store.reader().outbox_head(1, one)));
+    let heads = |store: &StateStore| {
+        fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap().applied.outbound
+    };
     let before = heads(&store);
     for floor in [256, 257, 520] {
         store.prune(&horizon(floor, floor)).unwrap();
@@ -114,7 +114,6 @@ fn logs_and_sequence_numbers_continue_after_their_old_rows_are_deleted() {
         store = dir.open();
         let reader = store.reader();
         assert_eq!(heads(&store), before);
-        assert_eq!(reader.outbox_above(2, 0, floor - 1, 1).unwrap()[0].row.seq, floor);
 
         let oldest = reader.decision(reader.oldest_decision()).unwrap().unwrap();
         let path = reader.history_path(oldest.height, newest.height).unwrap().unwrap();

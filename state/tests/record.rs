@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cybermesh_consensus::record::{SLOT_BYTES, Writer};
+use cybermesh_consensus::record::{PAGE_BYTES, SLOT_BYTES, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_proto::consensus::{Committee, EpochRoot, ValidatorSet};
 use cybermesh_proto::keys::Scheme;
@@ -62,7 +62,6 @@ fn torn_write_leaves_previous_record() {
     let torn = writer.write(&record(6));
     for kept in [0, 1, 13, 40, 55] {
         let mut bytes = fs::read(&path).unwrap();
-        bytes.resize(2 * SLOT_BYTES, 0);
         bytes[torn.offset..torn.offset + kept].copy_from_slice(&torn.bytes[..kept]);
         assert_eq!(generation(&bytes), Some(5), "{kept} bytes of the write were kept");
     }
@@ -152,4 +151,22 @@ fn create_after_loss_removes_first_boot_marker() {
     let (_, found) = RecordFile::open(dir.path(), &owner()).unwrap();
     assert!(!found.first_boot && found.bytes.is_empty());
     assert!(RecordFile::create_after_loss(dir.path(), &owner()).is_err());
+}
+
+#[test]
+fn truncated_file_counts_as_missing_and_its_records_never_return() {
+    let dir = TempDir::new().unwrap();
+    RecordFile::create(dir.path(), &owner()).unwrap();
+    let open = || RecordFile::open(dir.path(), &owner()).unwrap();
+    let (mut file, mut writer) = (open().0, Writer::default());
+    (1..=5).for_each(|number| write(&mut file, &mut writer, number));
+    fs::write(dir.path().join("safety.record"), &open().1.bytes[..3 * PAGE_BYTES]).unwrap();
+
+    let (mut file, found) = open();
+    assert!(!found.first_boot && found.bytes.is_empty());
+    // No byte of the next write reaches the disk.
+    file.write(0, &[]).unwrap();
+    assert_eq!(generation(&open().1.bytes), None);
+    write(&mut file, &mut Writer::default(), 1);
+    assert_eq!(generation(&open().1.bytes), Some(1));
 }

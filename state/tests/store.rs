@@ -260,18 +260,12 @@ fn forged_outcome_yields_no_receipt() {
 fn outbound_leaves_are_rebuilt_in_order_and_proven() {
     let (_dir, store, blocks) = filled_store();
     let reader = store.reader();
-    let sent: Vec<_> = blocks
-        .iter()
-        .flat_map(|block| block.applied.outbound.iter().map(|row| (block.applied.decision.clone(), row)))
-        .filter(|(_, row)| row.topic == 1 && row.partition == 5)
-        .collect();
-    assert_eq!(reader.outbox_head(1, 5), sent.len() as u64);
-    for above in [0, 1, 17, sent.len() as u64] {
-        let found = reader.outbox_above(1, 5, above, 20).unwrap();
-        let expected: Vec<_> = sent.iter().skip(above as usize).take(20).collect();
-        assert_eq!(found.len(), expected.len());
-        for (leaf, (decision, row)) in found.iter().zip(expected) {
-            assert_eq!((leaf.height, &leaf.row), (decision.height, *row));
+    for block in &blocks {
+        let decision = &block.applied.decision;
+        let found = reader.outbox(decision.height).unwrap();
+        assert_eq!(found.len(), block.applied.outbound.len());
+        for (leaf, row) in found.iter().zip(&block.applied.outbound) {
+            assert_eq!((leaf.height, &leaf.row), (decision.height, row));
             let bytes = fixtures::leaf_bytes(leaf);
             let path = reader.outbox_path(leaf.height, leaf.position).unwrap().unwrap();
             let (hash, position) = (leaf_hash(&bytes), u64::from(leaf.position));
@@ -279,9 +273,6 @@ fn outbound_leaves_are_rebuilt_in_order_and_proven() {
                 .unwrap();
         }
     }
-    assert_eq!(reader.outbox_from(Height::new(3)).unwrap(), Some(Height::new(3)));
-    assert_eq!(reader.outbox_from(Height::new(31)).unwrap(), None);
-    assert!(matches!(reader.outbox_above(1, 5, 0, 1001), Err(StateError::TooLarge { .. })));
 }
 
 #[test]

@@ -35,7 +35,7 @@ KAFKA_SCRIPT = Path(__file__).resolve().parents[2] / "scripts/kafka.sh"
 SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", "payload", "state")]
 HEIGHT = "cybermesh_engine_certified_height"
 OLDEST = 'cybermesh_storage_oldest_height{window="blocks"}'
-OPTIONS = ("--bus", "none", "--policy", "all", *(f"--producer=edge-{number}" for number in range(1, 5)))
+OPTIONS = ("--policy", "all", *(f"--producer=edge-{number}" for number in range(1, 5)))
 COUNTING = """policy: {name: counting, version: 1, tenant: acme, rules: [
   {name: all, condition: 'event.type == "Anomaly.Load.v1"', count: 5, within: 10m, action: block, for: 10m}]}"""
 # The subjects are stored in rounds of at most 30 s, at a rate that two cores sustain.

@@ -56,8 +56,8 @@ pub(super) struct Proposing {
 enum Wait {
     #[default]
     NotStarted,
-    /// The timer runs for the ordinary pace, which a critical event may still shorten.
-    Steady,
+    /// The timer runs for the ordinary pace from this time on. A critical event may still shorten the wait.
+    Steady(TimeUs),
     /// The timer runs for the shortest pace that the load allows.
     Running,
     Over,
@@ -103,18 +103,22 @@ impl Core {
 
     /// R13: requests the payload once enough time has passed since the parent's timestamp.
     fn pace_payload(&mut self, parent: &BlockInfo) {
-        let wait = self.proposing.wait;
-        if wait == Wait::NotStarted || (wait == Wait::Steady && self.pace.is_urgent) {
+        let since = match self.proposing.wait {
+            // A parent that is dated ahead of this clock delays the block by one pace at most.
+            Wait::NotStarted => Some(parent.time.min(self.clock)),
+            Wait::Steady(since) => self.pace.is_urgent.then_some(since),
+            Wait::Running | Wait::Over => None,
+        };
+        if let Some(since) = since {
             let shortest = self.pace.urgent(&self.config);
             let pace = if self.pace.is_urgent { shortest } else { self.pace() };
             // R13
-            // A parent that is dated ahead of this clock delays the block by one pace of each kind at most.
-            let elapsed = Duration::from_micros(self.clock.get().saturating_sub(parent.time.get()));
+            let elapsed = Duration::from_micros(self.clock.get().saturating_sub(since.get()));
             let rest = pace.saturating_sub(elapsed);
             if rest.is_zero() {
                 self.proposing.wait = Wait::Over;
             } else {
-                self.proposing.wait = if pace > shortest { Wait::Steady } else { Wait::Running };
+                self.proposing.wait = if pace > shortest { Wait::Steady(since) } else { Wait::Running };
                 self.push(Effect::Schedule(Timer::Pace(self.epoch(), self.view()), rest));
             }
         }

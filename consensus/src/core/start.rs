@@ -77,7 +77,7 @@ pub struct Start {
     pub clock: TimeUs,
     /// The safety record.
     pub record: StoredRecord,
-    /// The newest generation that the state store knows to have been on disk.
+    /// The newest generation that the state store or the safety file shows to have been on disk.
     pub synced_generation: Generation,
     /// Whether the payload store was lost while the record stayed intact. The driver persists this flag
     /// until [`Effect::Recovered`].

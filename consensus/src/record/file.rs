@@ -19,7 +19,7 @@
 //! the newest synced record or a later record, and never a damaged record. Before each write, the driver must have
 //! synced the previous write and the bytes that it passed to [`Writer::open`].
 //!
-//! The file alone cannot reveal a rollback or the corruption of the newest write. The synced generation in the state
+//! The file alone cannot reveal a rollback or the corruption of the newest writes. The synced generation in the state
 //! store and the peers' copies of this node's statements detect both cases (R15). Later pages reveal the corruption of
 //! an earlier write, and the record then counts as lost.
 
@@ -66,17 +66,29 @@ impl Writer {
     #[must_use]
     pub fn open(file: &[u8]) -> (Option<Box<SafetyRecord>>, Self) {
         let mut writer = Self::newest(file);
-        let Ok(mut record) = decode_canonical::<SafetyRecord>(&writer.record) else { return (None, writer) };
+        let mut record = decode_canonical::<SafetyRecord>(&writer.record).ok().map(Box::new);
 
-        for page in (0..FILE_BYTES).step_by(PAGE_BYTES).filter_map(|offset| Page::read(file, offset)) {
-            // R15: a later record was synced, so this node may have sent statements that `record` does not cover.
-            if page.synced > writer.generation {
+        // R15: if a later record was synced, this node may have sent statements that `record` does not cover.
+        let later = (0..FILE_BYTES).step_by(PAGE_BYTES).filter_map(|offset| {
+            let page = Page::read(file, offset)?;
+            (page.synced > writer.generation).then_some((page.generation, offset))
+        });
+        if let Some((generation, offset)) = later.max() {
+            // The slot of that page counts as full, so a torn write cannot destroy the evidence of the loss.
+            let slot = if offset < SLOT_BYTES { 0 } else { SLOT_BYTES };
+            writer = Self { generation, end: slot.saturating_add(SLOT_BYTES), ..Self::empty(slot) };
+            if let Some(record) = &mut record {
                 record.state = RecordState::Lost;
-                record.generation = record.generation.max(page.generation);
+                record.generation = generation;
             }
         }
-        writer.generation = record.generation;
-        (Some(Box::new(record)), writer)
+        (record, writer)
+    }
+
+    /// Returns the generation that the next record must exceed, even if the file has no valid record.
+    #[must_use]
+    pub const fn generation(&self) -> Generation {
+        self.generation
     }
 
     /// Returns whether the newest record is complete, but in a format that this program cannot read. The driver must
@@ -87,7 +99,8 @@ impl Writer {
         !record.is_empty() && decode_canonical::<SafetyRecord>(&record).is_err()
     }
 
-    /// Returns the write that stores `record`. The write touches no page that the newest synced record needs.
+    /// Returns the write that stores `record`. The write touches no page of the newest synced record, unless that
+    /// record counts as lost.
     #[must_use]
     pub fn write(&self, record: &SafetyRecord) -> SlotWrite {
         let write = self.append(record);

@@ -27,6 +27,8 @@ validators:
 # With brokers, each validator gets a bridge.
 kafka:
   brokers: []
+  # The names of the bridges' two consumer groups begin with this name.
+  group: cybermesh
   # Whether the secrets of the bridges and the gateway have the file kafka.properties, for TLS and SASL.
   properties: false
   resources: {requests: {cpu: 100m, memory: 512Mi}, limits: {memory: 512Mi}}

@@ -4,16 +4,17 @@
 //! |---|---|
 //! | `NAME.position` | the position, if the system does not store it |
 //! | `NAME.begin` | the newest height at the first start of a sink with `begin = "newest"` |
-//! | `NAME.dead` | the dead letters |
+//! | `NAME.dead` | the dead letters, with the locks of [`DeadFile`] |
 //! | `NAME.skip` | the IDs that `forward skip` has named |
 //! | `NAME.lock` | locked by the process that moves `NAME.position` |
-//! | `NAME.retry.lock` | locked by `forward retry` |
-//! | `NAME.write.lock` | locked during each change of `NAME.begin`, `NAME.dead` and `NAME.skip` |
+//! | `NAME.write.lock` | locked during each change of `NAME.begin` and `NAME.skip` |
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+
+use cybermesh_ingest::dead_file::DeadFile;
 
 /// The files of one sink.
 #[derive(Clone, Debug)]
@@ -33,6 +34,12 @@ impl SinkFiles {
     #[must_use]
     pub fn path(&self, extension: &str) -> PathBuf {
         self.folder.join(format!("{}.{extension}", self.name))
+    }
+
+    /// Returns the file of the dead letters.
+    #[must_use]
+    pub fn dead(&self) -> DeadFile {
+        DeadFile::new(self.path("dead"))
     }
 
     /// Locks `NAME.extension` until the result is dropped, or fails if another process has the lock.

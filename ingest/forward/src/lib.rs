@@ -19,7 +19,6 @@
 
 mod archive;
 mod clock;
-mod dead;
 mod decrypt;
 pub mod envelope;
 mod files;
@@ -46,7 +45,7 @@ pub use decrypt::Decryptor;
 pub use files::SinkFiles;
 pub use metrics::SinkMetrics;
 pub use read_ahead::ReadAhead;
-pub use retry::{ResendError, Retried, resend_record, retry_dead_letters};
+pub use retry::{ResendError, resend_record, retry_dead_letters};
 pub use route::{Format, Route, Routed, Selection};
 pub use serve::Forwarder;
 pub use settings::{Begin, EnvelopeSetting, SinkSettings, parse_settings};

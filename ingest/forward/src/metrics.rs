@@ -25,6 +25,19 @@ pub struct SinkMetrics {
 }
 
 impl SinkMetrics {
+    /// Returns the number of failed attempts, and the delivered height.
+    #[must_use]
+    pub fn failures_and_height(&self) -> (u64, i64) {
+        (self.failures.get(), self.height.get())
+    }
+
+    /// Notes whether another process is known to deliver in this one's place. Otherwise the delay counts.
+    pub fn set_standing_by(&self, is_standing_by: bool) {
+        self.ready.set(is_standing_by.into());
+        self.stopped.set(0);
+        if is_standing_by { self.delay.clear() } else { self.delay.start() }
+    }
+
     /// Registers the metrics with the label `sink`.
     pub fn register(registry: &Registry, sink: &str) -> prometheus::Result<Self> {
         let opts = |name: &str, help: &str| {

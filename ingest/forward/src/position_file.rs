@@ -113,7 +113,7 @@ pub(crate) mod tests {
         let header = TestChain::new(&Setup::default()).header(BEGIN_MS);
         let set = fake::validators(4);
         let decision = fake::decision(&header, header.anchor_hash, &set, &set);
-        [ProvenHeight { decision, header, leaves: Vec::new(), contents: None }]
+        [ProvenHeight { decision, header, leaves: Vec::new(), contents: None, commit: None }]
     }
 
     /// Returns the records `1-0`, `1-1` and so on, each with its destination and the body `{"text": …}`.

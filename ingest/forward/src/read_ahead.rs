@@ -5,14 +5,20 @@ use std::sync::Arc;
 use cybermesh_client::{ProvenHeight, Source, SourceError};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
 
-/// A source that stays one read ahead of its caller.
+/// The source gathers up to 4 MiB of records, or 256 heights, which is the size of a batch.
+const BYTES_MAX: usize = 4 * 1024 * 1024;
+const HEIGHTS_MAX: usize = 256;
+
+/// A source that gathers the heights that arrive between two calls. A slow sink thus gets larger batches, and no backlog.
 pub struct ReadAhead<S> {
     source: Arc<Mutex<S>>,
     /// The first height of the running read.
     from: Height,
+    /// Tells the running read that the caller waits.
+    wanted: Arc<Notify>,
     /// At most one read. Dropping the set cancels it.
     running: JoinSet<Result<Vec<ProvenHeight>, SourceError>>,
 }
@@ -20,14 +26,47 @@ pub struct ReadAhead<S> {
 impl<S: Source + 'static> ReadAhead<S> {
     /// Wraps a source, without reading yet.
     pub fn new(source: S) -> Self {
-        Self { source: Arc::new(Mutex::new(source)), from: Height::ZERO, running: JoinSet::new() }
+        Self {
+            source: Arc::new(Mutex::new(source)),
+            from: Height::ZERO,
+            wanted: Arc::default(),
+            running: JoinSet::new(),
+        }
     }
 
     fn start(&mut self, from: Height) {
         let source = Arc::clone(&self.source);
         (self.from, self.running) = (from, JoinSet::new());
-        self.running.spawn(async move { source.lock().await.read(from).await });
+        self.wanted = Arc::default();
+        let wanted = Arc::clone(&self.wanted);
+        self.running.spawn(async move { gather(&mut *source.lock().await, from, &wanted).await });
     }
+}
+
+/// An error after the first heights comes again with the next call. The archive's heights are large, and come alone.
+async fn gather(
+    source: &mut impl Source,
+    from: Height,
+    wanted: &Notify,
+) -> Result<Vec<ProvenHeight>, SourceError> {
+    let mut heights = source.read(from).await?;
+    while let Some(last) = heights.last()
+        && last.contents.is_none()
+        && heights.len() < HEIGHTS_MAX
+        && heights
+            .iter()
+            .flat_map(|height| &height.leaves)
+            .map(|leaf| leaf.value.len() + leaf.event.len())
+            .sum::<usize>()
+            < BYTES_MAX
+    {
+        tokio::select! {
+            biased;
+            () = wanted.notified() => break,
+            Ok(more) = source.read(last.decision.height.next()) => heights.extend(more),
+        }
+    }
+    Ok(heights)
 }
 
 impl<S: Source + 'static> Source for ReadAhead<S> {
@@ -35,6 +74,7 @@ impl<S: Source + 'static> Source for ReadAhead<S> {
         if self.from != from || self.running.is_empty() {
             self.start(from);
         }
+        self.wanted.notify_one();
         let finished = self.running.join_next().await.and_then(Result::ok);
         let heights = finished.ok_or_else(|| SourceError::Unavailable("the read was cancelled".into()))??;
         if let Some(last) = heights.last() {
@@ -93,8 +133,8 @@ mod tests {
         let mut source = ReadAhead::new(Nodes(sender));
         assert_eq!(first_height(&mut source, 1).await, 1);
         assert_eq!((next_read(&mut reads).await, next_read(&mut reads).await), (1, 3));
-        assert_eq!(first_height(&mut source, 3).await, 3);
-        assert_eq!(next_read(&mut reads).await, 5);
+        assert_eq!((next_read(&mut reads).await, next_read(&mut reads).await), (5, 7));
+        assert_eq!(source.read(Height::new(3)).await.unwrap().len(), 4, "two pages make one batch");
         // A system that was restored from a backup asks for an older height.
         assert_eq!(first_height(&mut source, 2).await, 2);
         assert_eq!(first_height(&mut source, 5).await, 5);

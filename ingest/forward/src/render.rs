@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_client::ProvenHeight;
+use cybermesh_ingest::dead_file::DeadLetter;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::merkle::BlockTree;
@@ -15,7 +16,6 @@ use cybermesh_service::time::now_ms;
 use prost::Message as _;
 use serde_json::Value;
 
-use crate::dead::DeadLetter;
 use crate::reader::time_ms;
 use crate::route::{Route, Routed};
 use crate::sink::{Record, RecordId, SinkError};
@@ -61,11 +61,13 @@ impl Origin<'_> {
         let encrypted = encrypted_event(&self.leaf.event).map(|_| STANDARD.encode(&self.leaf.event));
         DeadLetter {
             id: self.id().to_string(),
-            to,
+            time_ms: now_ms(),
+            place: to,
             reason,
             key,
-            encrypted: encrypted.unwrap_or_default(),
+            binary: encrypted.unwrap_or_default(),
             record,
+            ..DeadLetter::default()
         }
     }
 }
@@ -138,7 +140,7 @@ fn outbox_tree(leaves: &[Leaf]) -> Option<BlockTree> {
 pub(crate) fn render_again(route: &Route, dead_letter: &DeadLetter) -> Result<Record, String> {
     let key = STANDARD.decode(&dead_letter.key).map_err(|_| "the line's `key` is not base64".to_owned())?;
     let record = serde_json::from_str(&dead_letter.record).map_err(|error| error.to_string())?;
-    let encrypted = STANDARD.decode(&dead_letter.encrypted).ok().and_then(|bytes| encrypted_event(&bytes));
+    let encrypted = STANDARD.decode(&dead_letter.binary).ok().and_then(|bytes| encrypted_event(&bytes));
     let routed = route.open_and_apply(record, encrypted, &mut route.decryptor.names(), now_ms());
     match routed.map_err(|failure| failure.to_string())? {
         Routed::Deliver { to, body } => {

@@ -3,13 +3,13 @@
 //! The current settings choose the destination and the envelope, so an operator can correct both first. A line leaves
 //! the file only after the system has accepted its record. A crash between these two steps sends the record twice.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 
 use cybermesh_client::{Source, SourceError};
+use cybermesh_ingest::dead_file::{DeadFile, DeadLetter};
+use cybermesh_service::{Exit, Failure};
 
 use crate::clock::{Timing, pause};
-use crate::dead::{DeadLetter, DeadLetterFile};
-use crate::files::SinkFiles;
 use crate::render::{render, render_again};
 use crate::route::Route;
 use crate::sink::{Batch, RecordId, Sink, SinkError};
@@ -19,39 +19,29 @@ const BATCH_RECORDS_MAX: usize = 500;
 /// The number of times that a running forwarder may overtake one delivery.
 const MOVES_MAX: u32 = 100;
 
-/// The result of a retry.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Retried {
-    /// The number of records that the system accepted.
-    pub delivered: usize,
-    /// The number of lines that the file still has.
-    pub kept: usize,
-}
-
 /// The dead letters that stay, and `None` for the delivered ones, by ID.
 type Changes = HashMap<String, Option<DeadLetter>>;
 
-/// Sends the dead letters again. The caller has locked `NAME.retry.lock`. The function blocks on files.
+/// Sends the dead letters with these IDs again. The function blocks on files.
 pub async fn retry_dead_letters(
-    files: &SinkFiles,
+    file: &DeadFile,
+    ids: &BTreeSet<String>,
     route: &Route,
     sink: &mut impl Sink,
     timing: Timing,
-) -> Result<Retried, String> {
-    let file = DeadLetterFile::new(files.clone());
-    let describe = |error: std::io::Error| file.describe(&error);
-    let mut seen = HashSet::new();
-    let mut delivered = 0;
-    for lines in file.read().map_err(describe)?.chunks(BATCH_RECORDS_MAX) {
-        let parsed = lines.iter().filter_map(|line| serde_json::from_slice::<DeadLetter>(line).ok());
-        let dead_letters = parsed.filter(|dead_letter| seen.insert(dead_letter.id.clone())).collect();
-        let changes = send(dead_letters, route, sink, timing).await;
-        let changes =
-            changes.map_err(|error| format!("{error} ({delivered} records were delivered before)"))?;
-        file.update(&changes).map_err(describe)?;
-        delivered += changes.values().filter(|change| change.is_none()).count();
+) -> Result<(), Failure> {
+    let _lock = file.lock_for_retry()?;
+    let mut dead_letters = file.read()?;
+    dead_letters.retain(|dead_letter| ids.contains(&dead_letter.id));
+
+    for batch in dead_letters.chunks(BATCH_RECORDS_MAX) {
+        let changes = send(batch.to_vec(), route, sink, timing).await.map_err(|error| {
+            let remedy = "remove the cause and run the command again; no dead letter is lost";
+            Failure { exit: Exit::Unhealthy, ..Failure::usage(error.to_string(), remedy) }
+        })?;
+        file.update(changes)?;
     }
-    Ok(Retried { delivered, kept: file.read().map_err(describe)?.len() })
+    Ok(())
 }
 
 /// The reason why a record was not sent again.
@@ -142,8 +132,8 @@ async fn send(
             Err(SinkError::Refused(reasons)) if reasons.iter().any(|(index, _)| *index < records.len()) => {
                 for (index, reason) in reasons {
                     if let Some((dead_letter, record)) = dead_letters.get(index).zip(records.get(index)) {
-                        let to = route.public_destination(record.to.clone());
-                        let again = DeadLetter { to, reason, ..dead_letter.clone() };
+                        let place = route.public_destination(record.to.clone());
+                        let again = DeadLetter { place, reason, ..dead_letter.clone() };
                         changes.insert(record.id.clone(), Some(again));
                     }
                 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cybermesh_client::{Cluster, HeightSource};
+use cybermesh_client::{Cluster, Detail, HeightSource};
 use cybermesh_model::rows::{KeyRow, RowName, decode};
 use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
@@ -70,6 +70,7 @@ impl Forwarder<'_> {
     fn run(&mut self, sinks: &[SinkSettings], runtime: &Runtime) -> Result<(), Failure> {
         let registry = Registry::new();
         traces::start(&[("service.name", "cybermesh-forward")], &registry)?;
+        self.cluster = self.cluster.beginning_at(None);
         let mut prepared = Vec::new();
         for settings in sinks {
             prepared.push(self.prepare(settings, runtime, &registry)?);
@@ -126,8 +127,8 @@ impl Forwarder<'_> {
         }
         let _context = runtime.enter();
         let sink = setup::sink(settings, &files, self.open_keys)?;
-        let Cluster { channels, nodes, chain, .. } = &self.cluster;
-        let source = HeightSource::new(name, channels.clone(), nodes.clone(), *chain, system.is_archive());
+        let detail = if system.is_archive() { Detail::Items } else { Detail::Records };
+        let source = HeightSource::new(name, &self.cluster, detail);
         let metrics = SinkMetrics::register(registry, name).map_err(|error| {
             Failure::usage(format!("cannot register the metrics of {name}: {error}"), "rename the sink")
         })?;

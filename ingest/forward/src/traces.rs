@@ -19,8 +19,9 @@ pub(crate) fn begin_spans(
     mut rendered: Option<&mut Rendered<'_>>,
 ) -> Vec<Span> {
     let (start_us, mut spans) = (now_us(), Vec::new());
-    for ProvenHeight { decision, leaves, .. } in heights {
-        if start_us.saturating_sub(decision.time_us.get()) > AGE_US_MAX {
+    for ProvenHeight { decision, leaves, commit, .. } in heights {
+        // The records of a bridge carry the node's span `record`, which is the same from every bridge.
+        if commit.is_some() || start_us.saturating_sub(decision.time_us.get()) > AGE_US_MAX {
             continue;
         }
         for ((index, leaf), trace) in (0..).zip(leaves).zip(sampler.sample_records(decision, leaves.iter())) {

@@ -13,7 +13,7 @@ use cybermesh_service::tls::TlsSettings;
 use cybermesh_service::{Exit, Failure};
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
+use futures::{FutureExt as _, StreamExt as _};
 
 use super::http_queue::submit_batches;
 use super::http_source::{Credential, HttpSources};
@@ -21,6 +21,10 @@ use super::keys::{Keys, Start};
 use super::log_source::{self, Input};
 use super::redis_source::{Reading, RedisSource};
 use super::socket_source::{self, StreamSigner};
+use crate::chain::Nodes;
+use crate::dead_letters::DeadLetters;
+use crate::delivery::{Delivery, Running, spawn};
+use crate::encryption::Encryptor;
 use crate::{ServerTls, Settings, Transport};
 
 const LISTEN_REMEDY: &str =
@@ -36,54 +40,8 @@ pub(super) async fn run(
     let (folder, stop) = (start.folder, stop.shared());
     let server = bind(settings, folder)?;
     let mut http = HttpSources::new(settings.tls.is_some());
-    let mut tasks = FuturesUnordered::new();
-    for source in &settings.direct {
-        let key = keys.of(&source.key)?;
-        let submitter = Submitter::new(Arc::clone(&key.signer), &source.name, source.stream);
-        let encryptor = keys.encryptor(key, &source.name, source.mapping.reader());
-        let shared = Arc::new(source.clone());
-        let state = source.state_file(folder, start.key_file);
-        match &source.transport {
-            Transport::File { begin, .. } => {
-                let path = folder.join(&source.name);
-                let file =
-                    Input::File(std::path::absolute(&path).map_err(|error| Failure::file(&path, &error))?);
-                tasks.push(
-                    log_source::start(shared, submitter, encryptor, (file, *begin), state)?.boxed_local(),
-                );
-            }
-            Transport::Journal { matches, begin, .. } => {
-                let journal = Input::Journal(matches.clone());
-                tasks.push(
-                    log_source::start(shared, submitter, encryptor, (journal, *begin), state)?.boxed_local(),
-                );
-            }
-            Transport::Redis { url, begin, consumer_group } => {
-                let reading = Reading {
-                    group: settings.group.clone(),
-                    consumer_group: consumer_group.clone(),
-                    begin: *begin,
-                };
-                let reader = RedisSource::new(shared, encryptor, reading, source.stream);
-                tasks.push(reader.run(&url.0, redis_access(settings, folder)).boxed_local());
-            }
-            Transport::Http { counter, token_file, watcher } => {
-                let credential = match token_file.as_ref().map(|file| folder.join(file)) {
-                    file if *watcher => {
-                        let beside_key =
-                            || key.file.with_added_extension(format!("{}.crowdsec.yaml", source.stream));
-                        Credential::watcher(&file.unwrap_or_else(beside_key), &url(settings, &source.name))?
-                    }
-                    Some(file) => Credential::token(&file)?,
-                    None => Credential::None,
-                };
-                let requests = http.add_path(&source.name, credential);
-                let path = key.counter_path(counter.as_deref(), folder, source.stream);
-                let counter = open_counter(&path, key.signer.kid(), source.stream)?;
-                tasks.push(submit_batches(shared, submitter, encryptor, counter, requests).boxed_local());
-            }
-        }
-    }
+    let mut sources = FuturesUnordered::from_iter(start_sources(settings, keys, start, &mut http)?);
+
     // The servers end by themselves after `stop`, once they have answered their requests and removed their sockets.
     let mut servers = Vec::new();
     for (source, counter) in settings.sockets.iter().zip(socket_counters(settings, keys, start).await?) {
@@ -104,8 +62,81 @@ pub(super) async fn run(
         Ok::<(), Failure>(())
     };
     servers.push(served.boxed_local());
-    tasks.push(try_join_all(servers).map_ok(drop).boxed_local());
-    tasks.next().await.unwrap_or(Ok(()))
+    tokio::select! {
+        Some(ended) = sources.next() => ended,
+        served = try_join_all(servers) => served.map(drop),
+    }
+}
+
+/// Starts all sources but the sockets.
+fn start_sources(
+    settings: &Settings,
+    keys: &Keys,
+    start: &Start<'_>,
+    http: &mut HttpSources,
+) -> Result<Vec<Running>, Failure> {
+    let folder = start.folder;
+    let mut tasks = Vec::new();
+    for source in &settings.direct {
+        let key = keys.of(&source.key)?;
+        let encryptor = keys.encryptor(key, &source.name, source.mapping.reader());
+        let state = source.state_file(folder, start.key_file);
+        match &source.transport {
+            Transport::File { begin, .. } => {
+                let path = folder.join(&source.name);
+                let file =
+                    Input::File(std::path::absolute(&path).map_err(|error| Failure::file(&path, &error))?);
+                let delivery = delivery(settings, start, encryptor, source.stream)?;
+                tasks.push(log_source::start(delivery, source.stream, file, *begin, &state)?);
+            }
+            Transport::Journal { matches, begin, .. } => {
+                let journal = Input::Journal(matches.clone());
+                let delivery = delivery(settings, start, encryptor, source.stream)?;
+                tasks.push(log_source::start(delivery, source.stream, journal, *begin, &state)?);
+            }
+            Transport::Redis { url, begin, consumer_group } => {
+                let reading = Reading {
+                    group: settings.group.clone(),
+                    consumer_group: consumer_group.clone(),
+                    begin: *begin,
+                };
+                let delivery = delivery(settings, start, encryptor.clone(), source.stream)?;
+                let reader =
+                    RedisSource::new(&source.mapping.fingerprint(), encryptor, reading, source.stream);
+                let (url, access) = (url.0.clone(), redis_access(settings, folder));
+                tasks.push(spawn("redis_source", move || reader.run(delivery, url, access))?);
+            }
+            Transport::Http { counter, token_file, watcher } => {
+                let credential = match token_file.as_ref().map(|file| folder.join(file)) {
+                    file if *watcher => {
+                        let beside_key =
+                            || key.file.with_added_extension(format!("{}.crowdsec.yaml", source.stream));
+                        Credential::watcher(&file.unwrap_or_else(beside_key), &url(settings, &source.name))?
+                    }
+                    Some(file) => Credential::token(&file)?,
+                    None => Credential::None,
+                };
+                let requests = http.add_path(&source.name, credential);
+                let path = key.counter_path(counter.as_deref(), folder, source.stream);
+                let counter = open_counter(&path, key.signer.kid(), source.stream)?;
+                let submitter = Submitter::new(Arc::clone(&key.signer), &source.name, source.stream);
+                let shared = Arc::new(source.clone());
+                tasks.push(submit_batches(shared, submitter, encryptor, counter, requests).boxed_local());
+            }
+        }
+    }
+    Ok(tasks)
+}
+
+/// Returns the delivery for one stream of the encryptor's source.
+fn delivery(
+    settings: &Settings,
+    start: &Start<'_>,
+    encryptor: Encryptor,
+    stream: u32,
+) -> Result<Delivery, Failure> {
+    let dead_letters = DeadLetters::of(settings, start.folder, start.key_file, &encryptor.source)?;
+    Ok(Delivery::new(dead_letters, Nodes::of_stream(encryptor, stream)))
 }
 
 /// Opens the counter of each socket. The gateway never learns whether the events of a socket reach the chain, so a
@@ -179,7 +210,7 @@ fn url(settings: &Settings, path: &str) -> String {
     format!("{scheme}://{address}{}/", path.trim_end_matches('/'))
 }
 
-pub(super) fn redis_access(settings: &Settings, folder: &Path) -> Access {
+fn redis_access(settings: &Settings, folder: &Path) -> Access {
     let resolve = |path: &Option<PathBuf>| path.as_ref().map(|path| folder.join(path));
     let files = &settings.redis_access;
     Access {

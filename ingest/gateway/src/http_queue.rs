@@ -205,7 +205,7 @@ pub(crate) async fn submit_batches(
     requests: mpsc::Receiver<Request>,
 ) -> Result<(), Failure> {
     let kid = submitter.kid();
-    let mut pipeline = Pipeline::<Vec<Mapped>>::new(submitter);
+    let mut pipeline = Pipeline::<Vec<Mapped>>::default();
     let mut backlog = Backlog { source: Arc::clone(&source), requests, current: None, mapped: Vec::new() };
     loop {
         let has_work = backlog.current.is_some() || !backlog.mapped.is_empty();
@@ -223,11 +223,11 @@ pub(crate) async fn submit_batches(
             }
             () = std::future::ready(()), if can_send => {}
         }
-        let mut state = pipeline.state().await;
-        encryptor.wait(&mut state, Vec::new(), async || pipeline.state().await).await;
+        let mut state = submitter.state().await;
+        encryptor.wait(&mut state, Vec::new(), async || submitter.state().await).await;
         backlog = backlog.gather(&pipeline).await?;
         let names = names(backlog.mapped.iter().map(|mapped| &mapped.fields));
-        let keys = encryptor.wait(&mut state, names, async || pipeline.state().await).await;
+        let keys = encryptor.wait(&mut state, names, async || submitter.state().await).await;
         let highest_seq = state.stream.top;
         let first_seq = unused_seq(counter.next_seq, highest_seq);
         let (events, batch) = backlog.number(pipeline.room(), (kid, first_seq), &state, &keys);
@@ -237,7 +237,11 @@ pub(crate) async fn submit_batches(
         }
         counter = blocking(move || counter.advance_to(next_seq).map(|()| counter)).await??;
         let source = Arc::clone(&source);
-        pipeline.send(events, move |events, fates| report_fates(&source, batch, events, fates));
+        let submitter = submitter.clone();
+        pipeline.send(events, |events| async move {
+            let fates = submitter.settle(&events).await?;
+            Ok(report_fates(&source, batch, events, fates))
+        });
     }
 }
 

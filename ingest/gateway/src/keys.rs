@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::submitter::{StreamState, first_recent_state};
-use cybermesh_client::{Counter, DECISION_AGE_MS_MAX, DenyClauses, KeySigner, UnsignedEvent};
+use cybermesh_client::{Counter, DECISION_AGE_MS_MAX, DenyClauses, KeySigner};
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::Failure;
 use cybermesh_service::persons::{PersonSettings, PersonStore};
@@ -19,7 +19,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::Settings;
 use crate::encryption::{Encryptor, Shared};
 
-/// Kafka sources and sockets learn of a changed policy within 5 s. The other sources read the policies for each batch.
+/// Sockets learn of a changed policy within 5 s. The other sources read the policies for each batch.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The facts of one start that the configuration file does not contain.
@@ -64,12 +64,6 @@ impl Key {
             }
             _ => Arc::default(),
         }
-    }
-
-    /// Signs events in bundles, by the newest proven rights.
-    pub(crate) fn sign(&self, events: Vec<UnsignedEvent>) -> Result<Vec<Vec<u8>>, String> {
-        let state = self.proven.borrow().clone().ok_or("no node has proven the key's rights yet")?;
-        state.sign_for_bus(&self.signer.keys, events).map_err(|error| error.to_string())
     }
 
     /// Asks the nodes for the rules. Without an answer, the known rules stay.

@@ -8,14 +8,16 @@
 //!
 //! **Guarantees**: rereading a record gives the same event, and no two records share a sequence number. Each
 //! partition has its own stream, and the next sequence number is committed together with the offset
-//! ([`Checkpoint`]), so both guarantees survive a crash. A Redis stream keeps the same in its cursor.
+//! (ADR 0064), so both guarantees survive a crash. A log or a Redis stream keeps the same in its cursor.
 
 // Most numbers in this crate come from a broker, and an overflow would end the process.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
-mod batch;
+mod chain;
 mod cursor;
-mod dead_stream;
+mod dead_letters;
+mod dead_retry;
+mod delivery;
 mod direct;
 mod document;
 mod encryption;
@@ -23,7 +25,8 @@ mod http_body;
 mod http_queue;
 mod http_rejection;
 mod http_source;
-mod kafka_group;
+mod kafka_numbers;
+mod kafka_partition;
 mod kafka_source;
 mod keys;
 mod log_source;
@@ -36,29 +39,23 @@ mod serve;
 mod settings;
 mod socket_source;
 mod source;
-mod stream;
 mod survey;
 mod tally;
 mod times;
 mod watcher;
+mod window;
 
-pub(crate) use batch::Batch;
-
-pub use cybermesh_client::{DenyClauses, UnsignedEvent};
-pub use dead_stream::{DeadEntry, DeadStream};
+pub use chain::{Chain, Conditions};
+pub use dead_letters::DeadLetters;
+pub use delivery::Delivery;
 pub use encryption::BatchKeys;
-pub use kafka_source::{Gateway, GatewayError, GatewaySigner};
+pub use kafka_source::{GatewayError, Member};
 pub use keys::Start;
-pub use log_source::{DeadLine, dead_line_files};
 pub use mapping::{Fields, Filter, Mapped, Mapping, RECORD_EVENTS_MAX};
 pub use rules::{PRESETS, Preset};
 pub use serve::serve;
 pub use settings::{RedisAccess, ServerTls, Settings, ShortOptions};
-pub use source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, Transport};
-pub use stream::{
-    BacklogWatch, Checkpoint, Origin, ResumePoint, StartAt, Stream, StreamProgress, TRANSACTION_RECORDS_MAX,
-    Watermarks, resume_point,
-};
+pub use source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, StartAt, Transport};
 pub use survey::{Skipped, Survey};
 pub use tally::{Counts, Tally};
 

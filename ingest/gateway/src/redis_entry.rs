@@ -1,14 +1,13 @@
-//! The entries of a Redis stream: their records, their sizes and their dead letters.
+//! The entries of a Redis stream: their records and their sizes.
 
 use std::collections::BTreeMap;
 
+use cybermesh_client::WINDOW_EVENTS_MAX;
 use cybermesh_ingest::source::Record;
-use cybermesh_proto::Refusal;
-use redis::{Cmd, ParsingError, Value};
+use redis::{ParsingError, Value};
 
-use crate::Mapping;
-use crate::cursor::{MappedRecord, PLAN_EVENTS_MAX, Position};
-use crate::log_source::{DEAD_LETTER_BYTES_MAX, REASON_CHARS_MAX};
+use crate::cursor::Position;
+use crate::window::Item;
 
 /// The field that contains an entry's record.
 const RECORD_FIELD: &[u8] = b"json";
@@ -27,19 +26,18 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Maps the field `json`, or else the object of all fields, with the time of the ID.
-    pub(super) fn map(&self, mapping: &Mapping) -> MappedRecord {
+    /// Returns the field `json`, or else the object of all fields, with the time of the ID.
+    pub(super) fn item(&self) -> Item {
+        let record = Record { value: Some(self.record()), time_ms: self.id.0, ..Record::default() };
+        let mut item = Item::new(self.id, record);
         if self.fields.is_empty() {
-            return (self.id, Ok(Vec::new()));
+            item.mapped = Some(Ok(Vec::new()));
         }
-        (
-            self.id,
-            mapping.events(&Record { value: Some(self.record()), time_ms: self.id.0, ..Record::default() }),
-        )
+        item
     }
 
     /// Replaces invalid UTF-8 in the fields, so that an attacker's text cannot get the entry refused.
-    pub(super) fn record(&self) -> Vec<u8> {
+    fn record(&self) -> Vec<u8> {
         if let Some((_, json)) = self.fields.iter().find(|(name, _)| name == RECORD_FIELD) {
             return json.clone();
         }
@@ -47,21 +45,6 @@ impl Entry {
         let object: BTreeMap<_, _> =
             self.fields.iter().map(|(name, value)| (text(name), text(value))).collect();
         serde_json::to_vec(&object).unwrap_or_default()
-    }
-
-    /// Returns the command that adds the entry's dead letter to the stream `dlq`.
-    pub(super) fn dead_letter(&self, dlq: &str, refusal: &Refusal) -> Cmd {
-        let reason: String = refusal.note.chars().take(REASON_CHARS_MAX).collect();
-        let mut add = redis::cmd("XADD");
-        add.arg(dlq).arg("*").arg("cybermesh.entry").arg(self.id.to_string());
-        add.arg("cybermesh.code").arg(refusal.code.name()).arg("cybermesh.reason").arg(reason);
-        if entry_bytes(self) > DEAD_LETTER_BYTES_MAX {
-            add.arg("cybermesh.truncated").arg("true");
-        }
-        for (name, value) in truncated_fields(self) {
-            add.arg(name).arg(value);
-        }
-        add
     }
 }
 
@@ -74,19 +57,7 @@ fn entry_bytes(entry: &Entry) -> usize {
 pub(super) fn next_count(count: usize, entries: &[Entry]) -> usize {
     let largest = entries.iter().map(entry_bytes).max().unwrap_or_default();
     let fitting = READ_BYTES.checked_div(largest).unwrap_or(usize::MAX);
-    count.saturating_mul(4).min(fitting).clamp(1, PLAN_EVENTS_MAX)
-}
-
-/// Returns the fields that fit into a dead letter. The last value may lose its end.
-fn truncated_fields(entry: &Entry) -> Vec<(&[u8], &[u8])> {
-    let mut left = DEAD_LETTER_BYTES_MAX;
-    let mut fields = Vec::new();
-    for (name, value) in &entry.fields {
-        let Some(available) = left.checked_sub(name.len().saturating_add(FIELD_OVERHEAD)) else { break };
-        fields.push((name.as_slice(), value.get(..available).unwrap_or(value.as_slice())));
-        left = available.saturating_sub(value.len());
-    }
-    fields
+    count.saturating_mul(4).min(fitting).clamp(1, WINDOW_EVENTS_MAX)
 }
 
 pub(super) fn parse_id(text: &str) -> Result<Position, ParsingError> {
@@ -127,7 +98,7 @@ mod tests {
         let mapping = crate::Settings::parse(text).unwrap().direct.remove(0).mapping;
         let map = |host: &[u8]| {
             let fields = vec![(b"port".to_vec(), b"22".to_vec()), (b"host".to_vec(), host.to_vec())];
-            Entry { id: Position(5, 0), fields }.map(&mapping).1
+            mapping.events(&Entry { id: Position(5, 0), fields }.item().record)
         };
         let event = map(b"b").unwrap().remove(0).event;
         assert_eq!((&event.payload[..], event.created_at_ms), (&br#"{"host":"b","port":"22"}"#[..], 5));
@@ -143,15 +114,5 @@ mod tests {
         let after = |count, bytes| next_count(count, &[entry_of(1, 1), entry_of(1, bytes)]);
         assert_eq!([after(1, 100), after(256, 100)], [4, 512]);
         assert_eq!([after(256, 2_000_000), after(256, READ_BYTES)], [8, 1]);
-    }
-
-    #[test]
-    fn dead_letter_keeps_only_the_start_of_a_large_entry() {
-        let lengths = |entry: Entry| -> Vec<usize> {
-            truncated_fields(&entry).iter().map(|(_, value)| value.len()).collect()
-        };
-        assert_eq!(lengths(entry_of(2, 100)), [100, 100]);
-        assert_eq!(lengths(entry_of(3, 40_000)), [40_000, 25_496]);
-        assert_eq!(lengths(entry_of(10_000, 0)).len(), 3276);
     }
 }

@@ -1,33 +1,31 @@
 //! Turns the entries of a Redis stream into events, each exactly once.
 //!
-//! ```text
-//!   read the key and the entries ─▶ reserve numbers ─▶ settle the events ─▶ move the key, add dead letters
-//! ```
-//!
-//! Both writes compare the key with the value that the source has read. A process that is killed, or that loses a
-//! race against another process, leaves a key from which every process plans the same events.
+//! A Redis key holds the cursor. Each write compares the key with the value that the source knows. A process that is
+//! killed, or that loses a race against another process, leaves a key from which every process makes the same events.
 //!
 //! In a consumer group, each consumer has a key of its own and reads its pending entries. The transaction that moves
 //! the key also acknowledges them. A gateway takes over from a dead consumer with the same signing key by acting as
 //! that consumer, which is the same race.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use cybermesh_client::submitter::Submitter;
 use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner};
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
-use cybermesh_service::process::blocking;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, ParsingError, RedisError, Value};
 
-use crate::cursor::{Cursor, Outcome, Position, first_batch};
+use crate::StartAt;
+use crate::chain::Nodes;
+use crate::cursor::{Cursor, Origin, Position};
+use crate::delivery::{Delivery, Feed};
 use crate::encryption::Encryptor;
 use crate::redis_entry::{Entry, next_count, parse_entries, parse_id};
-use crate::{DirectSource, Origin, StartAt};
+use crate::window::{Finished, Item, Window};
 
+/// A busy consumer takes new entries for 5 s, and then looks for dead consumers.
+const TURN: Duration = Duration::from_secs(5);
 /// The source waits 5 s for a new entry, and then reads its key again.
 const BLOCK_MS: u32 = 5000;
 /// Redis has 30 s for each reply.
@@ -35,8 +33,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A consumer counts as dead when its entry has been pending for 30 s, the time of two attempts at a batch.
 const DEAD_AFTER_MS: u32 = 30_000;
 
-/// The reason why a connection to Redis ends.
+/// The reason why a step ends early.
 enum SessionError {
+    /// Another process has written the key. The source reads it again.
+    Overtaken,
     /// Redis is away, or refuses a command. The source connects again.
     Redis(String),
     /// A new connection would not help.
@@ -72,9 +72,7 @@ pub(super) struct Reading {
 
 /// The reader of one Redis stream.
 pub(super) struct RedisSource {
-    source: Arc<DirectSource>,
     encryptor: Encryptor,
-    submitter: Submitter,
     reading: Reading,
     /// The name of the Redis stream.
     stream: String,
@@ -95,50 +93,36 @@ fn consumer_prefix(signer: &KeySigner) -> String {
 }
 
 impl RedisSource {
-    pub(super) fn new(
-        source: Arc<DirectSource>,
-        encryptor: Encryptor,
-        reading: Reading,
-        event_stream: u32,
-    ) -> Self {
-        let (stream, signer) = (source.name.clone(), Arc::clone(&encryptor.signer));
-        let consumer = format!("{}{event_stream}", consumer_prefix(&signer));
+    pub(super) fn new(fingerprint: &str, encryptor: Encryptor, reading: Reading, event_stream: u32) -> Self {
+        let stream = encryptor.source.clone();
+        let consumer = format!("{}{event_stream}", consumer_prefix(&encryptor.signer));
         let key = match &reading.consumer_group {
             Some(group) => format!("cybermesh:gateway:{}:{stream}:{group}:{consumer}", reading.group),
             None => format!("cybermesh:gateway:{}:{stream}", reading.group),
         };
         // Another `number` gives other events, as another mapping does.
-        let mapping = format!("{}/{event_stream}", source.mapping.fingerprint());
-        let origin = Origin { producer: signer.kid(), mapping };
-        let submitter = Submitter::new(signer, &stream, event_stream);
-        let (has_resumed, count) = (false, 1);
-        Self {
-            source,
-            encryptor,
-            submitter,
-            reading,
-            stream,
-            event_stream,
-            consumer,
-            key,
-            origin,
-            has_resumed,
-            count,
-        }
+        let origin =
+            Origin { producer: encryptor.signer.kid(), mapping: format!("{fingerprint}/{event_stream}") };
+        Self { encryptor, reading, stream, event_stream, consumer, key, origin, has_resumed: false, count: 1 }
     }
 
     /// Runs until a fatal error. The caller may drop the future at any moment.
-    pub(super) async fn run(mut self, url: &str, access: Access) -> Result<(), Failure> {
+    pub(super) async fn run(
+        mut self,
+        delivery: Delivery,
+        url: String,
+        access: Access,
+    ) -> Result<(), Failure> {
         let mut backoff = Backoff::default();
         loop {
-            let error = match cybermesh_service::redis::connect(url, &access).await {
+            let error = match cybermesh_service::redis::connect(&url, &access).await {
                 Ok(mut connection) => {
                     connection.set_response_timeout(REPLY_TIMEOUT);
                     // The previous connection may have failed on too large a reply.
                     self.count = 1;
                     loop {
-                        match self.step(&mut connection).await {
-                            Ok(()) => {}
+                        match self.step(&mut connection, &delivery).await {
+                            Ok(()) | Err(SessionError::Overtaken) => {}
                             Err(SessionError::Redis(error)) => break error,
                             Err(SessionError::Fatal(failure)) => return Err(failure),
                         }
@@ -151,12 +135,16 @@ impl RedisSource {
         }
     }
 
-    /// Processes one batch, or waits for entries.
-    async fn step(&mut self, connection: &mut MultiplexedConnection) -> Result<(), SessionError> {
-        let Some(after) = self.process_batch(connection).await? else { return Ok(()) };
+    /// Delivers the entries that wait, and then waits for a new one.
+    async fn step(
+        &mut self,
+        connection: &mut MultiplexedConnection,
+        delivery: &Delivery,
+    ) -> Result<(), SessionError> {
+        let Some(after) = self.drain(connection, delivery, TURN).await? else { return Ok(()) };
         let mut wait;
         if let Some(group) = &self.reading.consumer_group {
-            if self.take_over(connection, group).await? {
+            if self.take_over(connection, delivery, group).await? {
                 return Ok(());
             }
             wait = self.read_group(group);
@@ -170,36 +158,22 @@ impl RedisSource {
         Ok(wait.exec_async(connection).await?)
     }
 
-    /// Reserves the numbers of the next entries, settles their events, and moves the key. Returns the position if no
-    /// entry waits.
-    async fn process_batch(
+    /// Delivers entries until none waits, and returns the position. A consumer takes new entries for the time `turn`.
+    /// Returns `None` if the key had to be written first.
+    async fn drain(
         &mut self,
         connection: &mut MultiplexedConnection,
+        delivery: &Delivery,
+        turn: Duration,
     ) -> Result<Option<Position>, SessionError> {
-        let Some(cursor) = self.read_cursor(connection).await? else { return Ok(None) };
-        let entries = self.read_entries(connection, cursor.after).await?;
-        if entries.is_empty() {
-            return Ok(Some(cursor.after));
-        }
-        self.count = next_count(self.count, &entries);
-        let source = Arc::clone(&self.source);
-        let map = move || (first_batch(entries.iter().map(|entry| entry.map(&source.mapping))), entries);
-        let (mapped, mut entries) = blocking(map).await?;
-        if self.source.mapping.reader().is_some() {
-            entries.iter_mut().for_each(|entry| entry.fields.clear());
-        }
-        let plan = cursor
-            .plan_with(&mut self.submitter, &self.encryptor, (&self.source, self.event_stream), mapped)
-            .await;
-        let before = plan.before.clone();
-        if before == cursor || self.swap(connection, Some(&cursor), &before, Vec::new()).await? {
-            let outcome = plan.settle(&mut self.submitter, &self.stream).await?;
-            self.finish(connection, &before, &entries, outcome).await?;
-        }
-        Ok(None)
+        let Some(stored) = self.read_cursor(connection).await? else { return Ok(None) };
+        let mut window = Window::new(stored.clone(), self.event_stream);
+        let mut feed = RedisFeed { source: self, connection, stored, began: Instant::now(), turn };
+        delivery.drain(&mut feed, &mut window).await?;
+        Ok(Some(window.cursor.after))
     }
 
-    /// Returns the entries after the position, or this consumer's pending entries.
+    /// Returns the entries after the position. In a group, these are the pending entries of this consumer.
     async fn read_entries(
         &self,
         connection: &mut MultiplexedConnection,
@@ -211,7 +185,7 @@ impl RedisSource {
             return Ok(parse_entries(range.query_async(connection).await?)?);
         };
         let mut pending = self.read_group(group);
-        pending.arg("STREAMS").arg(&self.stream).arg(0);
+        pending.arg("STREAMS").arg(&self.stream).arg(after.to_string());
         let streams: Vec<Value> = match pending.query_async(connection).await {
             Err(error) if error.code() == Some("NOGROUP") => {
                 let start = if self.reading.begin == StartAt::Newest { "$" } else { "0" };
@@ -237,6 +211,7 @@ impl RedisSource {
     async fn take_over(
         &self,
         connection: &mut MultiplexedConnection,
+        delivery: &Delivery,
         group: &str,
     ) -> Result<bool, SessionError> {
         let mut pending = redis::cmd("XPENDING");
@@ -256,9 +231,12 @@ impl RedisSource {
             consumer.strip_prefix(&consumer_prefix(&self.encryptor.signer)).map(str::parse)
         {
             // The consumer may have sent events already, which only its own numbers reproduce.
-            let (source, encryptor) = (Arc::clone(&self.source), self.encryptor.clone());
-            let mut dead = Self::new(source, encryptor, self.reading.clone(), event_stream);
-            while dead.process_batch(connection).await?.is_none() {}
+            let fingerprint = delivery.mapping.fingerprint();
+            let mut dead =
+                Self::new(&fingerprint, self.encryptor.clone(), self.reading.clone(), event_stream);
+            let chain = Nodes::of_stream(self.encryptor.clone(), event_stream);
+            let delivery = Delivery::new(delivery.dead_letters.clone(), chain);
+            while dead.drain(connection, &delivery, Duration::ZERO).await?.is_none() {}
         } else {
             let ids: Vec<_> = pending.iter().filter(|entry| entry.1 == *owner).map(|(id, ..)| id).collect();
             let mut claim = redis::cmd("XCLAIM");
@@ -282,39 +260,6 @@ impl RedisSource {
             ))),
             _ => Ok(()),
         }
-    }
-
-    /// Moves the key, adds the dead letters and acknowledges the finished entries, all in one transaction.
-    async fn finish(
-        &self,
-        connection: &mut MultiplexedConnection,
-        before: &Cursor,
-        entries: &[Entry],
-        Outcome { cursor, finished, dead_letters }: Outcome,
-    ) -> Result<(), SessionError> {
-        let (source, dlq) = (self.stream.as_str(), format!("{}.dlq", self.stream));
-        if !dead_letters.is_empty() {
-            // Redis has no rollback, so a key of another type or without free IDs has to fail before the transaction.
-            redis::cmd("WATCH").arg(&dlq).exec_async(connection).await?;
-            if last_id(connection, &dlq).await?.is_some_and(|last| last.0 == u64::MAX) {
-                let error = format!("the stream {dlq} has used up its IDs; rename or delete that stream");
-                return Err(SessionError::Redis(error));
-            }
-        }
-        let mut commands = Vec::new();
-        for entry in entries.iter().take(finished) {
-            commands.extend(dead_letters.get(&entry.id).map(|refusal| entry.dead_letter(&dlq, refusal)));
-            if let Some(group) = &self.reading.consumer_group {
-                commands.push(redis::cmd("XACK").arg(source).arg(group).arg(entry.id.to_string()).clone());
-            }
-        }
-        if self.swap(connection, Some(before), &cursor, commands).await?
-            && let Some((entry, refusal)) = dead_letters.first_key_value()
-        {
-            let dead_letters = dead_letters.len();
-            tracing::warn!(event = "gateway_dead_letters", dead_letters, source, %entry, first = %refusal);
-        }
-        Ok(())
     }
 
     /// Returns the stored cursor. If the key is missing or has another origin, the function writes the key first
@@ -370,18 +315,18 @@ impl RedisSource {
         Ok(Some(Cursor::parse(&String::from_utf8_lossy(&stored)).ok_or_else(damaged)?))
     }
 
-    /// Writes the key and runs the commands atomically. Returns `false` if the key no longer has the value `old`.
+    /// Writes the key and runs the commands atomically. Fails if the key no longer has the value `old`.
     async fn swap(
         &self,
         connection: &mut MultiplexedConnection,
         old: Option<&Cursor>,
         new: &Cursor,
         commands: Vec<Cmd>,
-    ) -> Result<bool, SessionError> {
+    ) -> Result<(), SessionError> {
         redis::cmd("WATCH").arg(&self.key).exec_async(connection).await?;
         if self.get(connection).await?.as_ref() != old {
             redis::cmd("UNWATCH").exec_async(connection).await?;
-            return Ok(false);
+            return Err(SessionError::Overtaken);
         }
         let mut transaction = redis::pipe();
         transaction.atomic();
@@ -390,7 +335,70 @@ impl RedisSource {
         }
         transaction.cmd("SET").arg(&self.key).arg(new.to_string());
         let reply: Value = transaction.query_async(connection).await?;
-        Ok(!matches!(reply, Value::Nil))
+        if matches!(reply, Value::Nil) { Err(SessionError::Overtaken) } else { Ok(()) }
+    }
+}
+
+/// A source with its connection, while it has entries.
+struct RedisFeed<'a> {
+    source: &'a mut RedisSource,
+    connection: &'a mut MultiplexedConnection,
+    /// The value of the key.
+    stored: Cursor,
+    began: Instant,
+    turn: Duration,
+}
+
+impl RedisFeed<'_> {
+    async fn store(&mut self, cursor: &Cursor, commands: Vec<Cmd>) -> Result<(), SessionError> {
+        self.source.swap(self.connection, Some(&self.stored), cursor, commands).await?;
+        self.stored = cursor.clone();
+        Ok(())
+    }
+}
+
+impl Feed for RedisFeed<'_> {
+    type Error = SessionError;
+
+    async fn read(
+        &mut self,
+        cursor: &mut Cursor,
+        newest: Option<Position>,
+    ) -> Result<Vec<Item>, SessionError> {
+        let group = self.source.reading.consumer_group.as_deref();
+        // A claimed entry may precede the position.
+        let after = newest.unwrap_or(if group.is_some() { Position::default() } else { cursor.after });
+        let mut entries = self.source.read_entries(self.connection, after).await?;
+        if let Some(group) = group
+            && entries.is_empty()
+            && self.began.elapsed() < self.turn
+        {
+            let mut take = self.source.read_group(group);
+            take.arg("STREAMS").arg(&self.source.stream).arg(">").exec_async(&mut *self.connection).await?;
+            entries = self.source.read_entries(self.connection, after).await?;
+        }
+
+        if !entries.is_empty() {
+            self.source.count = next_count(self.source.count, &entries);
+        }
+        Ok(entries.iter().map(Entry::item).collect())
+    }
+
+    async fn reserve(&mut self, cursor: &Cursor) -> Result<(), SessionError> {
+        if *cursor == self.stored { Ok(()) } else { self.store(cursor, Vec::new()).await }
+    }
+
+    async fn finish(&mut self, cursor: &Cursor, finished: &Finished) -> Result<(), SessionError> {
+        let mut commands = Vec::new();
+        if let Some(group) = &self.source.reading.consumer_group {
+            let ids: Vec<_> = finished.items.iter().map(|item| item.position.to_string()).collect();
+            commands.push(redis::cmd("XACK").arg(&self.source.stream).arg(group).arg(ids).clone());
+        }
+        self.store(cursor, commands).await
+    }
+
+    fn place(&self, item: &Item) -> String {
+        format!("{}#{}", self.source.stream, item.position)
     }
 }
 

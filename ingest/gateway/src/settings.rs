@@ -17,14 +17,13 @@ use serde::Deserialize;
 use crate::mapping::{Mapping, Site};
 use crate::person::{PersonSetting, PersonsTable};
 use crate::rules::{Field, Preset, Rules};
-use crate::source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, Transport};
-use crate::stream::StartAt;
+use crate::source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, StartAt, Transport};
 use crate::times::find_zone;
 
 /// The limit on source numbers, which keeps all stream numbers well within `u32`.
 const NUMBER_MAX: u32 = 1 << 20;
-/// The topics to which the gateway may write events.
-const OUTPUTS: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
+/// The topics with signed events.
+const SIGNED_TOPICS: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
 /// The journal's entries from OpenSSH. Every local user can write under these names, but not as root.
 const SSHD_MATCHES: [&str; 4] =
     ["SYSLOG_IDENTIFIER=sshd", "SYSLOG_IDENTIFIER=sshd-session", "SYSLOG_IDENTIFIER=sshd-auth", "_UID=0"];
@@ -52,6 +51,8 @@ pub struct Settings {
     pub listen: Option<SocketAddr>,
     /// The TLS files of that address.
     pub tls: Option<ServerTls>,
+    /// The folder for dead letters, if they do not lie beside the key or state files.
+    pub(crate) dead_letters: Option<PathBuf>,
     /// The readers that the sources name in `encrypt_for`.
     pub(crate) readers: BTreeSet<String>,
     /// Whether a source has `person`.
@@ -115,6 +116,7 @@ struct File {
     tls: Option<ServerTls>,
     encrypt_for: Option<String>,
     persons: Option<PersonsTable>,
+    dead_letters: Option<PathBuf>,
     source: Vec<SourceTable>,
     #[serde(default)]
     transform: Transforms,
@@ -131,7 +133,6 @@ struct SourceTable {
     socket: Option<String>,
     number: u32,
     key: Option<PathBuf>,
-    to: Option<String>,
     types: Option<Vec<String>>,
     group_access: Option<bool>,
     begin: Option<StartAt>,
@@ -185,7 +186,6 @@ impl SourceTable {
             return Err("`encrypt_for` must be the name of a reader, such as soc".into());
         }
         let misplaced = [
-            (self.to.is_some() && self.topic.is_none(), "`to` applies only to a Kafka topic"),
             (
                 self.begin.is_some() && (is_http || is_socket),
                 "`begin` does not apply to an HTTP path or a socket",
@@ -310,6 +310,7 @@ impl Settings {
             redis_access: file.redis_access,
             listen: file.listen,
             tls: file.tls,
+            dead_letters: file.dead_letters,
             readers: BTreeSet::new(),
             presets: file.source.iter().map(|table| (table.preset.clone(), table.key.clone())).collect(),
             has_persons: file.source.iter().any(|table| table.person.is_some()),
@@ -393,8 +394,9 @@ impl Settings {
         }
         let mapping = Mapping::new(Arc::clone(site), rules, &name)?;
         if table.topic.is_some() {
-            let (to, begin) = (output_topic(&name, table.to)?, table.begin.unwrap_or_default());
-            self.sources.push(Source { topic: name, number, to, begin, mapping, key });
+            check_topic(&name)?;
+            let begin = table.begin.unwrap_or_default();
+            self.sources.push(Source { topic: name, number, begin, mapping, key });
         } else {
             let transport = table.transport(&name, url)?;
             self.direct.push(DirectSource { name, stream, transport, mapping, key });
@@ -435,13 +437,11 @@ impl Settings {
     }
 }
 
-/// Checks the two topics of a Kafka source, and returns the topic that receives the events.
-fn output_topic(topic: &str, to: Option<String>) -> Result<String, String> {
-    if OUTPUTS.iter().any(|output| topic.starts_with(output)) || topic.starts_with("control.") {
+fn check_topic(topic: &str) -> Result<(), String> {
+    if SIGNED_TOPICS.iter().any(|signed| topic.starts_with(signed)) || topic.starts_with("control.") {
         return Err("ai.*.v1 and control.* cannot be sources, because their records are signed already or are not events".into());
     }
-    to.filter(|to| OUTPUTS.contains(&to.as_str()))
-        .ok_or_else(|| format!("`to` must be one of {}", OUTPUTS.join(", ")))
+    Ok(())
 }
 
 /// Parses a prefix, or a single address.

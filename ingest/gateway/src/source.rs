@@ -6,10 +6,20 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use crate::mapping::Mapping;
-use crate::stream::StartAt;
 
 /// The chain's limit on the streams of one producer.
 pub const STREAMS_MAX: u32 = 64;
+
+/// The starting point for a source that the gateway has never read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StartAt {
+    /// The oldest retained record.
+    Oldest,
+    /// The end of the log, so that only new records are read.
+    #[default]
+    Newest,
+}
 
 /// A topic of unsigned records.
 #[derive(Clone, Debug)]
@@ -18,8 +28,6 @@ pub struct Source {
     pub topic: String,
     /// The source's number. The stream numbers derive from it, so it must never change.
     pub number: u32,
-    /// The topic that receives the events.
-    pub to: String,
     /// The starting point for a partition without a committed offset.
     pub begin: StartAt,
     /// The mapping from records to events.
@@ -34,12 +42,6 @@ impl Source {
     #[must_use]
     pub fn stream(&self, partition: u32) -> Option<u32> {
         (partition < STREAMS_MAX).then_some(self.number.saturating_mul(STREAMS_MAX).saturating_add(partition))
-    }
-
-    /// Returns the topic for records that cannot be mapped.
-    #[must_use]
-    pub fn dead_letter_topic(&self) -> String {
-        format!("{}.dlq", self.topic)
     }
 }
 

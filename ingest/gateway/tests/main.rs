@@ -3,7 +3,6 @@
 
 mod broker;
 mod hostile;
-mod numbers;
 mod records;
 mod settings;
 mod times;

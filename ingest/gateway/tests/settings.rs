@@ -58,14 +58,13 @@ fn limit_of_64_streams_applies_to_each_key() {
 
 #[test]
 fn invalid_topics_are_refused() {
-    let source = |topic: &str, number: u32, to: &str| {
-        format!("[[source]]\ntopic = '{topic}'\nnumber = {number}\nto = '{to}'\npreset = 'ocsf'\n")
+    let source = |topic: &str, number: u32| {
+        format!("[[source]]\ntopic = '{topic}'\nnumber = {number}\npreset = 'ocsf'\n")
     };
     for (sources, why) in [
-        (source("a", 0, "ai.anomalies.v2"), "must be one of"),
-        (source("ai.evidence.v1", 0, "ai.evidence.v1"), "signed already"),
-        (source("a", 0, "ai.evidence.v1") + &source("b", 0, "ai.evidence.v1"), "a and b have the same"),
-        (source("a", 0, "ai.evidence.v1") + &source("a", 1, "ai.evidence.v1"), "same topic"),
+        (source("ai.evidence.v1", 0), "signed already"),
+        (source("a", 0) + &source("b", 0), "a and b have the same"),
+        (source("a", 0) + &source("a", 1), "same topic"),
     ] {
         let refusal = Settings::parse(&format!("network = 'n'\ntenant = 't'\n{sources}")).unwrap_err();
         assert!(refusal.note.contains(why), "{sources}: {refusal}");
@@ -80,7 +79,6 @@ fn invalid_source_is_refused_without_quoting_a_password() {
         ("redis = 'http://:secret@bus'", "redis = 'in'", "must begin with redis://"),
         ("", redis, "names the stream"),
         ("redis = 'redis://:secret@bus", "redis = 'in'", "line 3"),
-        (redis, "redis = 'in'\nto = 'ai.evidence.v1'", "`to` applies only"),
         (redis, "redis = 'in'\ntopic = 'in'", "exactly one of"),
         ("", "http = '/in'", "source /in needs `listen = "),
         (listen, "http = 'in'", "begins with /"),

@@ -12,11 +12,8 @@ use rdkafka::{ClientConfig, ClientContext};
 
 use super::{KafkaError, REQUEST_TIMEOUT};
 
-/// The transaction timeout, equal to the recommended broker maximum. `DELIVERY_MS` must be shorter.
-const TRANSACTION_MS: &str = "60000";
+/// A record fails after 50 s without an acknowledgement.
 const DELIVERY_MS: &str = "50000";
-/// The retry backoff. The broker briefly refuses a new transaction while it completes the previous one.
-pub const RETRY_BACKOFF_MS: &str = "10";
 /// The size of a consumer's prefetch queue. All partitions share the queue, so a larger one would delay the
 /// records of quiet partitions.
 const PREFETCH_KIB: &str = "1024";
@@ -71,9 +68,8 @@ impl Connection {
         config
     }
 
-    /// Returns a producer configuration. Among producers that share a `transactional_id`, only the most
-    /// recently initialized producer can write.
-    pub fn producer(&self, transactional_id: Option<&str>) -> ClientConfig {
+    /// Returns the configuration of an idempotent producer.
+    pub fn producer(&self) -> ClientConfig {
         let mut config = self.client();
         config
             .set("acks", "all")
@@ -81,10 +77,6 @@ impl Connection {
             .set("linger.ms", "1")
             .set("compression.type", "lz4")
             .set("delivery.timeout.ms", DELIVERY_MS);
-        if let Some(id) = transactional_id {
-            config.set("transactional.id", id).set("transaction.timeout.ms", TRANSACTION_MS);
-            config.set("retry.backoff.ms", RETRY_BACKOFF_MS);
-        }
         config
     }
 }

@@ -4,6 +4,8 @@
 //! exposes records of aborted transactions, and does not fence producers. Tests that depend on these
 //! properties run against Apache Kafka.
 
+use std::time::Duration;
+
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
@@ -26,6 +28,11 @@ impl EmbeddedBroker {
     #[must_use]
     pub fn address(&self) -> String {
         self.0.bootstrap_servers()
+    }
+
+    /// Delays each answer by this time.
+    pub fn delay_answers(&self, delay: Duration) -> Result<(), KafkaError> {
+        Ok(self.0.broker_round_trip_time(1, delay)?)
     }
 
     /// Creates topics directly, because this broker does not support the admin API.

@@ -1,43 +1,28 @@
-//! Blocking wrappers around librdkafka, and the loops that connect the pure state machines to Kafka.
+//! Blocking wrappers around librdkafka.
 //!
 //! The code depends on these properties of the client:
 //! - A consumer must keep polling while a partition is paused. Pausing discards the prefetched records.
-//! - A commit with outstanding deliveries waits a fixed 100 ms, so this module awaits deliveries first.
 //! - A poll busy-waits for the sub-millisecond part of its timeout.
 //! - A producer's poll always lasts its full timeout. With a zero timeout, the poll handles a single event,
 //!   which covers one acknowledged batch.
-//! - A fenced producer is unusable, and a timed-out commit has an unknown result. In both cases the producer
-//!   is dropped.
 
-mod acls;
-mod anchors;
 mod connection;
-mod control;
 mod embedded;
-mod handler;
-mod inbound;
-mod logs;
-mod outbound;
+mod group;
 mod producer;
 mod reader;
 mod scan;
 pub mod text;
 mod topics;
-mod verifying;
 
-pub use acls::missing_acls;
-pub use connection::{Connection, RETRY_BACKOFF_MS};
+pub use connection::Connection;
 pub use embedded::{EmbeddedBroker, is_embedded};
-pub use handler::{InboundError, InboundStats, Notification, SourceHandler};
-pub(crate) use handler::{decided_events, look_up_bundles};
-pub use inbound::InboundConsumer;
-pub use outbound::{Bookmark, PollError, RelayCounts, RelayDriver};
-pub use producer::{Sender, await_deliveries, headers};
-pub use reader::{Polled, Reader, is_out_of_range, kafka_offset, kafka_partition, record};
+pub use group::{Committed, Group, Rebalance};
+pub use producer::Sender;
+pub use reader::{Polled, Reader};
 pub use scan::{PartitionScan, purge, read_at, scan};
 pub use text::is_decoding_broker_text;
-pub use topics::{TopicSpec, ensure_topics, has_topics, review_topics};
-pub use verifying::{VerifyingConsumer, outcome};
+pub use topics::{TopicSpec, ensure_topics, missing_topics, review_topics};
 
 use std::time::Duration;
 
@@ -55,6 +40,9 @@ pub enum KafkaError {
     /// The client could not connect or authenticate to any broker. The text gives the cause.
     #[error("kafka: cannot connect to any broker: {0}")]
     Unreachable(String),
+    /// The broker has not acknowledged a record of this partition.
+    #[error("cannot write to {0}: {1}; check the brokers, that the topic exists, and its ACL Write")]
+    Write(TopicPartition, Box<Self>),
 }
 
 impl KafkaError {
@@ -102,4 +90,10 @@ pub struct TopicPartition {
     pub topic: String,
     /// The partition number.
     pub partition: u32,
+}
+
+impl std::fmt::Display for TopicPartition {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{}/{}", self.topic, self.partition)
+    }
 }

@@ -1,11 +1,10 @@
 //! A [`Sender`] of records without transactions, and a wait for outstanding deliveries.
 
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
-use cybermesh_service::traces::TRACEPARENT;
-use cybermesh_verify::Partition;
 use rdkafka::ClientContext;
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{Header, Message as _, OwnedHeaders};
@@ -14,7 +13,6 @@ use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _,
 use super::connection::cluster_id;
 use super::reader::kafka_partition;
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition};
-use crate::relay::OutboundRecord;
 use crate::source::Record;
 
 /// The time after which a topic counts as missing. The time is below the delivery timeout, so that the error names the
@@ -22,42 +20,42 @@ use crate::source::Record;
 const MISSING_TOPIC_MS: &str = "5000";
 
 /// The tag under which a record was sent, and its offset if the broker has told it.
-type Report<T> = (T, Result<Option<u64>, KafkaError>);
+type Report = (usize, Result<Option<u64>, KafkaError>);
 
 /// Collects the delivery result of each record.
-struct DeliveryReports<T>(Mutex<Vec<Report<T>>>);
+struct DeliveryReports(Mutex<Vec<Report>>);
 
-impl<T: Send> ClientContext for DeliveryReports<T> {}
+impl ClientContext for DeliveryReports {}
 
-impl<T: Send + Sync> ProducerContext for DeliveryReports<T> {
-    type DeliveryOpaque = Box<T>;
+impl ProducerContext for DeliveryReports {
+    type DeliveryOpaque = usize;
 
-    fn delivery(&self, result: &DeliveryResult<'_>, tag: Box<T>) {
+    fn delivery(&self, result: &DeliveryResult<'_>, tag: usize) {
         let result = match result {
             Ok(message) => Ok(message.offset().try_into().ok()),
             Err((error, _)) => Err(error.clone().into()),
         };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((*tag, result));
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((tag, result));
     }
 }
 
-/// An idempotent producer. The caller tags each record with a `T`, which the delivery report repeats.
-pub struct Sender<T: Send + Sync = usize> {
-    producer: BaseProducer<DeliveryReports<T>>,
+/// An idempotent producer. The caller tags each record with a number, which the delivery report repeats.
+pub struct Sender {
+    producer: BaseProducer<DeliveryReports>,
 }
 
 impl Sender {
     /// Creates a sender that can write to any topic.
     pub fn new(connection: &Connection) -> Result<Self, KafkaError> {
         let reports = DeliveryReports(Mutex::default());
-        Ok(Self { producer: connection.producer(None).create_with_context(reports)? })
+        Ok(Self { producer: connection.producer().create_with_context(reports)? })
     }
 
     /// Creates a sender for [`Self::deliver`], after a probe that tells why the brokers cannot be used. The sender
     /// reports a failed record within seconds.
     pub fn connect(connection: &Connection) -> Result<Self, KafkaError> {
         cluster_id(connection)?;
-        let mut config = connection.producer(None);
+        let mut config = connection.producer();
         config.set("delivery.timeout.ms", REQUEST_TIMEOUT.as_millis().to_string());
         config.set("topic.metadata.propagation.max.ms", MISSING_TOPIC_MS);
         Ok(Self { producer: config.create_with_context(DeliveryReports(Mutex::default()))? })
@@ -82,59 +80,57 @@ impl Sender {
 
     /// Sends a record. [`Self::delivery_reports`] later returns `number` with the result.
     pub fn send(&self, topic: &str, record: &Record, number: usize) -> Result<(), KafkaError> {
-        let mut message = BaseRecord::with_opaque_to(topic, Box::new(number)).headers(headers(record));
-        message.key = record.key.as_deref();
-        message.payload = record.value.as_deref();
-        self.enqueue(message)
+        self.enqueue(message(topic, record, number))
     }
 
-    /// Writes each value to its partition, in order, and waits for the broker.
-    pub fn write_all(&self, values: &[(TopicPartition, Vec<u8>)]) -> Result<(), KafkaError> {
-        for (tp, value) in values {
-            let message = BaseRecord::with_opaque_to(&tp.topic, Box::new(0));
-            self.enqueue(message.partition(kafka_partition(tp.partition)).payload(value.as_slice()))?;
-        }
-        await_deliveries(&self.producer, REQUEST_TIMEOUT);
-        let reports = self.delivery_reports();
-        if reports.len() < values.len() {
-            return Err(Error::MessageProduction(RDKafkaErrorCode::MessageTimedOut).into());
-        }
-        reports.into_iter().try_for_each(|(_, result)| result)
-    }
-}
-
-impl Sender<Partition> {
     /// Creates a sender that never skips a record. The sender retries without a time limit, and refuses all
     /// records after a permanent failure.
-    pub(super) fn gapless(connection: &Connection) -> Result<Self, KafkaError> {
-        let mut config = connection.producer(None);
+    pub fn gapless(connection: &Connection) -> Result<Self, KafkaError> {
+        let mut config = connection.producer();
         config.set("enable.gapless.guarantee", "true").set("delivery.timeout.ms", "0");
-        // The records of a height come at once, and two writes in series precede a consumer's read.
-        config.set("linger.ms", "0");
+        // Hashes and signatures do not shrink.
+        config.set("compression.type", "none");
         Ok(Self { producer: config.create_with_context(DeliveryReports(Mutex::default()))? })
     }
 
-    /// Sends a record to its partition of `topic`.
-    pub(super) fn send_to(&self, topic: &str, record: &OutboundRecord) -> Result<(), KafkaError> {
-        let OutboundRecord { partition, key, value, traceparent, .. } = record;
-        let name = format!("cybermesh.control.v1.{}", cybermesh_proto::commits::type_of(topic));
-        let mut headers = OwnedHeaders::new().insert(Header { key: "type", value: Some(&name) });
-        if traceparent.is_some() {
-            headers = headers.insert(Header { key: TRACEPARENT, value: traceparent.as_ref() });
+    /// Writes each record to its partition, in order, and waits for the broker. Returns the offset after the last record, if
+    /// the broker has told it. Drop the sender after an error.
+    pub fn write(&self, records: &[(TopicPartition, Record)]) -> Result<Option<u64>, KafkaError> {
+        let failed = |tp: &TopicPartition, error| KafkaError::Write(tp.clone(), Box::new(error));
+        for (number, (tp, record)) in records.iter().enumerate() {
+            let message = message(&tp.topic, record, number).partition(kafka_partition(tp.partition));
+            self.enqueue(message).map_err(|error| failed(tp, error))?;
         }
-        let message = BaseRecord::with_opaque_to(topic, Box::new(*partition)).headers(headers);
-        self.enqueue(message.partition(kafka_partition(partition.number)).key(&key[..]).payload(&value[..]))
-    }
-}
+        await_deliveries(&self.producer, REQUEST_TIMEOUT);
 
-impl<T: Send + Sync> Sender<T> {
+        // The first failure is the cause of the others.
+        let mut offsets = BTreeMap::new();
+        for (number, report) in self.delivery_offsets() {
+            let Some((tp, _)) = records.get(number) else { continue };
+            offsets.insert(number, report.map_err(|error| failed(tp, error))?);
+        }
+
+        if let Some((_, (tp, _))) =
+            records.iter().enumerate().find(|(number, _)| !offsets.contains_key(number))
+        {
+            return Err(failed(tp, Error::MessageProduction(RDKafkaErrorCode::MessageTimedOut).into()));
+        }
+        Ok(offsets.pop_last().and_then(|(_, offset)| offset?.checked_add(1)))
+    }
+
+    /// Works like [`Self::write`] for records that have only a value.
+    pub fn write_all(&self, values: &[(TopicPartition, Vec<u8>)]) -> Result<(), KafkaError> {
+        let record = |value: &Vec<u8>| Record { value: Some(value.clone()), ..Record::default() };
+        self.write(&Vec::from_iter(values.iter().map(|(tp, value)| (tp.clone(), record(value))))).map(drop)
+    }
+
     /// Returns the delivery results that have arrived since the last call.
-    pub fn delivery_reports(&self) -> Vec<(T, Result<(), KafkaError>)> {
+    pub fn delivery_reports(&self) -> Vec<(usize, Result<(), KafkaError>)> {
         self.delivery_offsets().into_iter().map(|(tag, result)| (tag, result.map(drop))).collect()
     }
 
     /// Returns the same results as [`Self::delivery_reports`], with the offsets.
-    pub(super) fn delivery_offsets(&self) -> Vec<Report<T>> {
+    fn delivery_offsets(&self) -> Vec<Report> {
         // A poll handles one event, which may be a log line or an error. The count includes the queued events.
         let mut open = self.producer.in_flight_count();
         while open > 0 {
@@ -149,7 +145,7 @@ impl<T: Send + Sync> Sender<T> {
     }
 
     /// Enqueues a message. Blocks while the client's queue is full.
-    fn enqueue(&self, mut message: BaseRecord<'_, [u8], [u8], Box<T>>) -> Result<(), KafkaError> {
+    fn enqueue(&self, mut message: BaseRecord<'_, [u8], [u8], usize>) -> Result<(), KafkaError> {
         loop {
             match self.producer.send(message) {
                 Ok(()) => return Ok(()),
@@ -168,17 +164,21 @@ impl<T: Send + Sync> Sender<T> {
     }
 }
 
-/// Returns the headers of a record in the client's form.
-pub fn headers(record: &Record) -> OwnedHeaders {
-    let headers = record.headers.iter();
-    headers.fold(OwnedHeaders::new(), |all, (key, value)| all.insert(Header { key, value: value.as_ref() }))
+/// Returns a record in the client's form.
+fn message<'a>(topic: &'a str, record: &'a Record, number: usize) -> BaseRecord<'a, [u8], [u8], usize> {
+    let headers = record.headers.iter().map(|(key, value)| Header { key, value: value.as_ref() });
+    let mut message = BaseRecord::with_opaque_to(topic, number)
+        .headers(headers.fold(OwnedHeaders::new(), OwnedHeaders::insert));
+    message.key = record.key.as_deref();
+    message.payload = record.value.as_deref();
+    message
 }
 
 /// The interval between polls for delivery reports.
 const DELIVERY_POLL: Duration = Duration::from_millis(1);
 
 /// Waits until every sent record has a delivery report, or until `timeout` has passed.
-pub fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, timeout: Duration) {
+fn await_deliveries<C: ProducerContext>(producer: &BaseProducer<C>, timeout: Duration) {
     let started = Instant::now();
     let mut open = producer.in_flight_count();
     while open > 0 && started.elapsed() < timeout {

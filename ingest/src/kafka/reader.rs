@@ -1,14 +1,14 @@
 //! A blocking Kafka consumer with manual partition assignment.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
+use rdkafka::TopicPartitionList;
+use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, DefaultConsumerContext};
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionListElem};
-use rdkafka::{ClientConfig, TopicPartitionList};
 
 use super::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 use crate::source::Record;
@@ -30,24 +30,21 @@ pub enum Polled {
 }
 
 /// A consumer that reads explicitly assigned partitions.
-pub struct Reader {
-    config: ClientConfig,
-    consumer: BaseConsumer,
-    last_warning: Cell<Option<Instant>>,
+pub struct Reader<C: ConsumerContext = DefaultConsumerContext> {
+    pub(super) consumer: BaseConsumer<C>,
+    last_warning: Mutex<Option<Instant>>,
 }
 
 impl Reader {
-    /// Creates a reader without partitions. `group` serves only to expose the lag to monitoring tools.
+    /// Creates a reader without partitions. The client needs the name of a group, but does not join it.
     pub fn new(connection: &Connection, group: &str, committed_only: bool) -> Result<Self, KafkaError> {
-        let config = connection.consumer(group, committed_only);
-        Ok(Self { consumer: config.create()?, config, last_warning: Cell::new(None) })
+        Ok(Self::of(connection.consumer(group, committed_only).create()?))
     }
+}
 
-    /// Replaces the client by one without partitions. A client never forgets the leader epoch of a partition, and
-    /// cannot read a recreated topic whose epoch is lower.
-    pub fn reconnect(&mut self) -> Result<(), KafkaError> {
-        drop_elsewhere(std::mem::replace(&mut self.consumer, self.config.create()?));
-        Ok(())
+impl<C: ConsumerContext> Reader<C> {
+    pub(super) const fn of(consumer: BaseConsumer<C>) -> Self {
+        Self { consumer, last_warning: Mutex::new(None) }
     }
 
     /// Returns the partitions of `topic` that currently have a leader.
@@ -84,21 +81,22 @@ impl Reader {
         first.map_or_else(|| Ok(self.watermarks(tp)?.1), Ok)
     }
 
-    /// Looks up an offset in each partition, with one request to each broker. The question is the beginning, the end, or
-    /// a time in ms. The answer leaves out a partition whose records are all older than the time.
-    pub(super) fn look_up<'a>(
-        &self,
-        questions: impl IntoIterator<Item = (&'a TopicPartition, Offset)>,
-        timeout: Duration,
-    ) -> Result<BTreeMap<TopicPartition, u64>, KafkaError> {
-        let mut list = TopicPartitionList::new();
-        for (tp, question) in questions {
-            list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), question)?;
+    /// Works like [`Self::watermarks`], but does not wait for a partition without a leader.
+    pub fn served_watermarks(&self, tp: &TopicPartition) -> Option<(u64, u64)> {
+        if !self.partitions(&tp.topic).ok()?.contains(&tp.partition) {
+            return None;
         }
-        if list.count() == 0 {
-            return Ok(BTreeMap::new());
-        }
-        Ok(offsets_in(&self.consumer.offsets_for_times(list, timeout)?))
+        self.watermarks(tp).ok()
+    }
+
+    /// Returns the end of each partition whose leader answers.
+    pub fn ends(&self, partitions: Vec<TopicPartition>) -> BTreeMap<TopicPartition, u64> {
+        // The client keeps its errors until a poll.
+        while self.consumer.poll(Duration::ZERO).is_some() {}
+        partitions
+            .into_iter()
+            .filter_map(|tp| self.served_watermarks(&tp).map(|(_, end)| (tp, end)))
+            .collect()
     }
 
     /// Starts reading a partition at `offset`, replacing any earlier assignment of the partition.
@@ -144,10 +142,22 @@ impl Reader {
     }
 
     fn warn(&self, error: &Error) {
-        if self.last_warning.get().is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL) {
-            self.last_warning.set(Some(Instant::now()));
-            tracing::warn!(event = "kafka_read", %error);
+        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_warning.is_some_and(|at| at.elapsed() < WARN_INTERVAL) {
+            return;
         }
+
+        *last_warning = Some(Instant::now());
+        let remedy = match error.rdkafka_error_code() {
+            Some(RDKafkaErrorCode::GroupAuthorizationFailed) => {
+                Some("grant this principal Read on its group")
+            }
+            Some(RDKafkaErrorCode::TopicAuthorizationFailed) => {
+                Some("grant this principal Read on its topics")
+            }
+            _ => None,
+        };
+        tracing::warn!(event = "kafka_read", %error, remedy);
     }
 
     /// Returns the next offset of each partition, counting transaction markers as read. Partitions that have
@@ -155,17 +165,6 @@ impl Reader {
     pub fn positions(&self) -> Result<BTreeMap<TopicPartition, u64>, KafkaError> {
         Ok(offsets_in(&self.consumer.position()?))
     }
-
-    /// Commits an offset asynchronously, for monitoring tools. Correctness never depends on this offset.
-    pub fn commit_offset(&self, tp: &TopicPartition, next: u64) -> Result<(), KafkaError> {
-        Ok(self.consumer.commit(&list_at(tp, next)?, CommitMode::Async)?)
-    }
-}
-
-/// Drops a client on a thread of its own, because closing can wait 45 s for an unreachable broker.
-pub(super) fn drop_elsewhere(client: impl Send + 'static) {
-    // A thread that cannot start drops the client in place.
-    drop(std::thread::Builder::new().name("kafka-close".to_owned()).spawn(move || drop(client)));
 }
 
 /// Returns the entries of a list that have an offset.
@@ -183,7 +182,7 @@ fn truncate_to_ms(wait: Duration) -> Duration {
 }
 
 /// Returns whether the code reports an offset that the partition does not have.
-pub const fn is_out_of_range(code: RDKafkaErrorCode) -> bool {
+const fn is_out_of_range(code: RDKafkaErrorCode) -> bool {
     matches!(code, RDKafkaErrorCode::AutoOffsetReset | RDKafkaErrorCode::OffsetOutOfRange)
 }
 
@@ -206,17 +205,17 @@ fn list_at(tp: &TopicPartition, offset: u64) -> Result<TopicPartitionList, Error
 }
 
 /// Converts an offset to the client's type.
-pub fn kafka_offset(offset: u64) -> Offset {
+pub(super) fn kafka_offset(offset: u64) -> Offset {
     Offset::Offset(offset.try_into().unwrap_or(i64::MAX))
 }
 
 /// Converts a partition number to the client's type.
-pub fn kafka_partition(partition: u32) -> i32 {
+pub(super) fn kafka_partition(partition: u32) -> i32 {
     partition.try_into().unwrap_or(i32::MAX)
 }
 
 /// Copies a polled message.
-pub fn record(message: &BorrowedMessage<'_>) -> Polled {
+fn record(message: &BorrowedMessage<'_>) -> Polled {
     let Some(topic) = text::topic_of(message) else { return Polled::Empty };
     let tp = TopicPartition { topic, partition: message.partition().try_into().unwrap_or(0) };
     let record = Record {

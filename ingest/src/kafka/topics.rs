@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use cybermesh_model::chain::SOURCES;
 use rdkafka::admin::{
     AdminClient, AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicReplication,
 };
@@ -33,10 +34,10 @@ pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Resu
     review_topics(connection, specs, &mut BTreeSet::new()).await
 }
 
-/// Returns whether all topics exist.
-pub fn has_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<bool, KafkaError> {
+/// Returns the names of the topics that do not exist.
+pub fn missing_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
     let found = partitions(&connection.admin()?.0)?;
-    Ok(specs.iter().all(|spec| found.contains_key(&spec.name)))
+    Ok(specs.iter().map(|spec| spec.name.clone()).filter(|name| !found.contains_key(name)).collect())
 }
 
 /// Repeats [`ensure_topics`]. `warned` remembers the warnings, so that each is logged once.
@@ -138,11 +139,6 @@ async fn unsafe_settings(
         let mut is_new = |warning: &str| warned.insert(format!("{} {warning}", spec.name));
         match described {
             Ok(resource) => {
-                // Compression risks memory but loses no records, so it only causes a warning.
-                if setting(&resource, "compression.type") != Some("uncompressed") && is_new("compressed") {
-                    let remedy = "set compression.type=uncompressed: a decompression bomb can exhaust the memory of every consumer";
-                    tracing::warn!(event = "topic_compressed", topic = spec.name, remedy);
-                }
                 // A single copy only causes a warning, because a cluster with one broker cannot avoid it.
                 let replicas = served.get(&spec.name).map(|served| served.replicas);
                 if let Some(setting) = single_copy(replicas, setting(&resource, "min.insync.replicas"))
@@ -153,7 +149,7 @@ async fn unsafe_settings(
                 }
                 problems.extend(check_settings(spec, &resource));
             }
-            // If the node cannot read the settings, the operator is responsible for them.
+            // If the client cannot read the settings, the operator is responsible for them.
             Err(why) if is_new("not described") => {
                 tracing::warn!(event = "topic_not_described", topic = spec.name, %why)
             }
@@ -175,6 +171,11 @@ fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
     let expires = spec.retain_forever && [value("retention.ms"), value("retention.bytes")] != ["-1"; 2];
     let line = |setting: &str, loss: &str| format!("topic {topic} has {setting}, which loses {loss}");
     let mut problems = Vec::new();
+    // A bridge that a record has ended reads the same record again, and so does each bridge that takes over.
+    if SOURCES.contains(&topic.as_str()) && value("compression.type") != "uncompressed" {
+        problems.push(format!("topic {topic} needs compression.type=uncompressed, or one record can exhaust the memory of all bridges; \
+             the setting changes no stored record, so recreate the topic if strangers could write to it"));
+    }
     if compact {
         problems.push(line("cleanup.policy=compact", "all but the last record of a key"));
     }

@@ -4,35 +4,38 @@
 //! headers. An oversized record is truncated, and the headers then give its original length and hash. The
 //! extra headers also use Kafka Connect's names, so that its tools can read them.
 
-use cybermesh_proto::{Digest, Refusal};
+use cybermesh_proto::Refusal;
 
 use super::Record;
+use super::record::UNTRUNCATED_MAX;
 
 /// The number of headers that a dead letter adds to its record.
 pub const DEAD_LETTER_HEADERS: usize = 11;
 
-/// The source record to which a dead letter refers. The writer is untrusted, so the hash is computed from the
-/// dead letter's content.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RecordRef {
-    /// The source partition.
-    pub partition: u32,
-    /// The source offset.
-    pub offset: u64,
-    /// The [`Record::hash`] of the contained record.
-    pub hash: Digest,
-}
-
 /// Builds the dead letter for a refused record.
 #[must_use]
 pub fn dead_letter(topic: &str, partition: u32, record: &Record, refusal: &Refusal) -> Record {
-    let (mut dead_letter, original) = record.truncated();
+    build(topic, partition, record, refusal.code.name(), &refusal.note, UNTRUNCATED_MAX)
+}
+
+/// Truncates the record in a dead letter that its topic has refused as too large.
+#[must_use]
+pub fn shortened(dead_letter: Record) -> Record {
+    match parse_dead_letter(dead_letter.clone()) {
+        Some(DeadLetter { topic, partition, code, note, original_len: None, record }) => {
+            build(&topic, partition, &record, &code, &note, 0)
+        }
+        _ => dead_letter,
+    }
+}
+
+fn build(topic: &str, partition: u32, record: &Record, code: &str, note: &str, bytes_max: usize) -> Record {
+    let (mut dead_letter, original) = record.truncated(bytes_max);
     let (length, hash) = original
         .map_or((String::new(), String::new()), |(length, hash)| (length.to_string(), hash.to_string()));
     let partition = partition.to_string();
     let offset = record.offset.to_string();
-    let code = refusal.code.name();
-    let note = refusal.note.as_ref();
+
     let extra = [
         ("cybermesh.topic", topic),
         ("cybermesh.partition", &partition),
@@ -65,28 +68,6 @@ pub struct DeadLetter {
     pub original_len: Option<u64>,
     /// The source record, possibly truncated.
     pub record: Record,
-}
-
-/// Identifies the source record of a dead letter. Returns `None` if the headers are missing or malformed.
-#[must_use]
-pub fn dead_letter_ref(dead_letter: &Record) -> Option<RecordRef> {
-    let (headers, extra) =
-        dead_letter.headers.split_at_checked(dead_letter.headers.len().checked_sub(DEAD_LETTER_HEADERS)?)?;
-    let original = match text(extra, "cybermesh.whole.bytes")? {
-        "" => None,
-        length => Some((length.parse().ok()?, Digest::from_hex(text(extra, "cybermesh.whole.sha256")?)?)),
-    };
-    let offset = number(extra, "cybermesh.offset")?;
-    let headers = headers.to_vec();
-    let contained = Record {
-        offset,
-        key: dead_letter.key.clone(),
-        value: dead_letter.value.clone(),
-        headers,
-        ..Record::default()
-    };
-    let partition = number(extra, "cybermesh.partition")?.try_into().ok()?;
-    Some(RecordRef { partition, offset, hash: contained.hash_truncated(original) })
 }
 
 /// Parses a dead letter. Returns `None` if the headers are missing or malformed.

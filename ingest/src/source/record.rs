@@ -1,4 +1,4 @@
-//! A Kafka record, its hash, and the extraction of its bundle.
+//! A Kafka record, and the extraction of its bundle.
 //!
 //! | format | location of the bundle |
 //! |---|---|
@@ -12,19 +12,17 @@
 //! refuses values above 512 KiB.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_proto::domain::Domain;
 use cybermesh_proto::event::Bundle;
-use cybermesh_proto::hash::{sha256, tagged};
-use cybermesh_proto::{Code, Digest, ItemId, Kid, Refusal};
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::{Code, Digest, Refusal};
 use serde::Deserialize;
 
 /// The largest record that a dead letter contains in full. With the extra headers, the dead letter stays
 /// below the broker's default limit of 1 MiB.
-const UNTRUNCATED_MAX: usize = 960 * 1024;
+pub(super) const UNTRUNCATED_MAX: usize = 960 * 1024;
 /// The bytes that a header occupies in memory beyond its name and value. The wire overhead is smaller.
 const HEADER_OVERHEAD: usize = 64;
 /// The bytes of key and value that truncation keeps, enough to recognize the record.
@@ -41,15 +39,16 @@ pub struct Record {
     pub value: Option<Vec<u8>>,
     /// The headers, in order.
     pub headers: Vec<(String, Option<Vec<u8>>)>,
-    /// The timestamp from the broker or the writer, or 0 if there is none. The hash does not cover it.
+    /// The timestamp from the broker or the writer, or 0 if there is none.
     pub time_ms: u64,
 }
 
 impl Record {
-    /// Returns the approximate size in memory, in bytes.
+    /// Returns the approximate size in memory, in bytes. An empty record also has a size, so that it fills a queue.
     #[must_use]
     pub fn memory_size(&self) -> usize {
-        self.bytes().saturating_add(HEADER_OVERHEAD.saturating_mul(self.headers.len()))
+        let overhead = HEADER_OVERHEAD.saturating_mul(self.headers.len()).saturating_add(size_of::<Self>());
+        self.bytes().saturating_add(overhead)
     }
 
     /// Returns the total length of key, value and headers.
@@ -60,33 +59,19 @@ impl Record {
     }
 
     /// Returns the record as a dead letter stores it, plus the original length and hash if it was truncated.
-    pub(super) fn truncated(&self) -> (Self, Option<(u64, Digest)>) {
-        if self.memory_size() <= UNTRUNCATED_MAX {
+    pub(super) fn truncated(&self, bytes_max: usize) -> (Self, Option<(u64, Digest)>) {
+        if self.memory_size() <= bytes_max {
             return (self.clone(), None);
         }
-        let original = (self.bytes() as u64, sha256(&[&self.encode(None)]));
+        let original = (self.bytes() as u64, sha256(&[&self.encode()]));
         let cut =
             |part: &Option<Vec<u8>>| part.as_ref().map(|part| part.iter().take(PREFIX).copied().collect());
         let truncated = Self { key: cut(&self.key), value: cut(&self.value), headers: Vec::new(), ..*self };
         (truncated, Some(original))
     }
 
-    /// Returns a hash of the content. The same hash can be computed from the record's dead letter.
-    #[must_use]
-    pub fn hash(&self) -> Digest {
-        if self.memory_size() <= UNTRUNCATED_MAX {
-            return self.hash_truncated(None);
-        }
-        let (truncated, original) = self.truncated();
-        truncated.hash_truncated(original)
-    }
-
-    pub(super) fn hash_truncated(&self, original: Option<(u64, Digest)>) -> Digest {
-        tagged(Domain::SOURCE_RECORD, &self.encode(original))
-    }
-
     /// Encodes each part with a length prefix. An absent part and an empty part have different encodings.
-    fn encode(&self, original: Option<(u64, Digest)>) -> Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.bytes().saturating_add(64));
         let mut put = |part: Option<&[u8]>| {
             bytes.extend_from_slice(&part.map_or(u64::MAX, |part| part.len() as u64).to_be_bytes());
@@ -98,10 +83,7 @@ impl Record {
             put(Some(name.as_bytes()));
             put(value.as_deref());
         }
-        if let Some((length, hash)) = original {
-            put(Some(&length.to_be_bytes()));
-            put(Some(hash.as_bytes()));
-        }
+
         bytes
     }
 }
@@ -110,42 +92,6 @@ impl Record {
 const VALUE_MAX: usize = 512 * 1024;
 /// The longest accepted message index, which is the schema registry's path to a nested protobuf message.
 const INDEX_MAX: u64 = 16;
-
-/// The identifying fields of an event, read before its signature is verified.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct EventMeta {
-    /// The event ID.
-    pub id: ItemId,
-    /// The producer's key ID.
-    pub producer: Kid,
-    /// The producer's stream.
-    pub stream: u32,
-    /// The sequence number within the stream.
-    pub seq: u64,
-    /// The creation time, in ms since 1970.
-    pub created_at_ms: u64,
-}
-
-/// The identifying fields of a bundle, read before its signature is verified.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BundleMeta {
-    /// The bundle's ID, which refusals name. Other bundles may contain some of the same events.
-    pub id: ItemId,
-    /// The events, in order.
-    pub events: Arc<[EventMeta]>,
-}
-
-/// Decodes the metadata of a record's bundle. A refusal depends only on the record, so all nodes agree on it.
-pub fn bundle_meta(record: &Record) -> Result<BundleMeta, Refusal> {
-    let bundle = decode_bundle(record)?;
-    let producer = bundle.seal().producer();
-    let events = bundle.events().iter().map(|signed| {
-        let event = signed.event();
-        let created_at_ms = event.created_at_ms;
-        EventMeta { id: signed.id(), producer, stream: event.stream, seq: event.seq, created_at_ms }
-    });
-    Ok(BundleMeta { id: bundle.id(), events: events.collect() })
-}
 
 /// Decodes the bundle of a record.
 pub fn decode_bundle(record: &Record) -> Result<Bundle, Refusal> {
@@ -161,6 +107,10 @@ pub fn bundle_bytes(record: &Record) -> Result<Cow<'_, [u8]>, Refusal> {
             format!("the record's value is too large: {} bytes", value.len()),
         ));
     }
+    if record.memory_size() > UNTRUNCATED_MAX {
+        return Err(Refusal::new(Code::EventTooLarge, "the record's key or headers are too large"));
+    }
+
     let inner = match value {
         [] => return Err(unsigned("the record has no value")),
         [0, _, _, _, _, message @ ..] => after_index(message),

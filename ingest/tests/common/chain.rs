@@ -8,18 +8,23 @@ use cybermesh_effects::{Account, Setup, TestChain};
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::outbound::heads;
 use cybermesh_fixtures::fake::validator;
-use cybermesh_ingest::relay::{HeightRecords, OutboundRecord, OutboxReader, Standing, StoreReadError};
 use cybermesh_proto::commits::{CommitsRecord, encode_value};
 use cybermesh_proto::consensus::{
-    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, OutboxHeads, QuorumSignatures,
+    AttestationStatement, Decision, DecisionCertificate, EpochChange, Item, QuorumSignatures,
 };
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_proto::receipt::DecisionProof;
-use cybermesh_proto::{Epoch, Height, ValidatorIndex};
+use cybermesh_proto::{Height, ValidatorIndex};
 use cybermesh_verify::{Partition, Topics};
 use prost::Message as _;
+
+pub struct OutboundRecord {
+    partition: Partition,
+    seq: u64,
+    pub value: Vec<u8>,
+}
 
 pub struct Chain {
     pub test_chain: TestChain,
@@ -29,23 +34,15 @@ pub struct Chain {
     seq: u64,
     sent: BTreeMap<Height, Vec<OutboundRecord>>,
     heights: BTreeMap<(Partition, u64), Height>,
-    decisions: BTreeMap<Height, (u64, Decision)>,
-    /// The time and the heads of each height, from the genesis on.
-    blocks: Vec<(u64, OutboxHeads)>,
     pub epoch_changes: Vec<(Height, EpochChange)>,
 }
 
 impl Chain {
     pub fn new() -> Self {
-        Self::with_partitions(12)
-    }
-
-    pub fn with_partitions(partitions: u32) -> Self {
         let det = Account::producer("det-1", "acme");
         let test_chain =
-            TestChain::new(&Setup { accounts: vec![det.clone()], partitions, ..Setup::default() });
+            TestChain::new(&Setup { accounts: vec![det.clone()], partitions: 12, ..Setup::default() });
         let topics = Topics::new(&test_chain.trusted);
-        let first_heads = heads(&test_chain.chain, &test_chain.store, Epoch::ZERO).unwrap();
         // The first block has a record, too.
         let change = parameters(&[("ahead_ms", 360_000)]);
         let change = governance(test_chain.chain.id, 50, 1, change, &["admin-1", "admin-2"]);
@@ -57,8 +54,6 @@ impl Chain {
             seq: 0,
             sent: BTreeMap::new(),
             heights: BTreeMap::new(),
-            decisions: BTreeMap::new(),
-            blocks: vec![(0, first_heads)],
             epoch_changes: Vec::new(),
         };
         chain.block(1, vec![change]);
@@ -102,26 +97,18 @@ impl Chain {
             let epoch_change = EpochChange { certificate: certificate(&decision), decision, next };
             let partition = self.topics.epochs();
             let seq = epoch.next().get();
-            last = Some(OutboundRecord {
-                traceparent: None,
-                partition,
-                seq,
-                key: Vec::new(),
-                value: encode_value(&epoch_change),
-            });
+            last = Some(OutboundRecord { partition, seq, value: encode_value(&epoch_change) });
             self.epoch_changes.push((height, epoch_change));
         }
         let heads = heads(&self.test_chain.chain, &self.test_chain.store, epoch).unwrap();
-        self.blocks.push((self.now_ms, heads.clone()));
         if !applied.outbound.is_empty() {
             let seq =
                 heads.0.iter().find(|one| one.topic == self.topics.commits().topic).unwrap().seqs[0].get();
-            self.decisions.insert(height, (seq, decision.clone()));
             let decision_proof = DecisionProof::Certificate(certificate(decision));
             let record = CommitsRecord { decision: decision.clone(), decision_proof, heads };
             let partition = self.topics.commits();
             let value = encode_value(&record);
-            sent.push(OutboundRecord { partition, seq, key: Vec::new(), value, traceparent: None });
+            sent.push(OutboundRecord { partition, seq, value });
             sent.extend(self.leaves(&items, &applied).into_iter().chain(last));
             self.heights.extend(sent.iter().map(|one| ((one.partition, one.seq), height)));
             self.sent.insert(height, sent);
@@ -142,56 +129,18 @@ impl Chain {
                 }
             };
             let path = tree.path(index).unwrap().iter().map(|step| step.as_bytes().to_vec()).collect();
-            let key = leaf.key.clone();
             let height = applied.decision.height.get();
             let record = ControlRecord { leaf: Some(leaf), height, index: index as u64, path };
             let partition = Partition { topic: row.topic, number: row.partition };
-            OutboundRecord { partition, seq: row.seq, key, value: record.encode_to_vec(), traceparent: None }
+            OutboundRecord { partition, seq: row.seq, value: record.encode_to_vec() }
         };
         applied.outbound.iter().enumerate().map(leaf).collect()
-    }
-
-    /// Returns the outbox of a node that knows the chain up to `height`.
-    pub const fn up_to(&self, height: Height) -> ChainView<'_> {
-        ChainView { chain: self, height, floor: Height::ZERO }
-    }
-
-    /// Returns the newest height that was decided at or before this time.
-    pub fn height_at(&self, time_ms: u64) -> Height {
-        Height::new(self.blocks.partition_point(|(decided_ms, _)| *decided_ms <= time_ms) as u64 - 1)
-    }
-
-    /// Returns the newest number of a partition at a height.
-    pub fn head_at(&self, partition: Partition, height: Height) -> u64 {
-        if partition == self.topics.epochs() {
-            return self.epoch_changes.iter().filter(|(end, _)| *end <= height).count() as u64;
-        }
-        partition.head(&self.blocks[height.get() as usize].1)
-    }
-
-    /// Returns the time at which a record was decided.
-    pub fn decided_ms(&self, partition: Partition, seq: u64) -> u64 {
-        self.blocks[self.heights[&(partition, seq)].get() as usize].0
-    }
-
-    /// Returns the records of a height in an order in which each follows its proof.
-    pub fn records_of(&self, height: Height) -> &[OutboundRecord] {
-        self.sent.get(&height).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the highest sequence number of each partition.
     pub fn heads(&self) -> BTreeMap<Partition, u64> {
         // The keys ascend, so each partition's highest number overwrites the others.
         self.heights.keys().copied().collect()
-    }
-
-    /// Returns the records that must be on the broker before this one: its predecessor and its proof. The number 0 stands
-    /// for no record.
-    pub fn needed_by(&self, partition: Partition, seq: u64) -> [(Partition, u64); 2] {
-        let (commits, epochs) = (self.topics.commits(), self.topics.epochs());
-        let (commits_seq, decision) = &self.decisions[&self.heights[&(partition, seq)]];
-        let is_leaf = partition != commits && partition != epochs;
-        [(partition, seq - 1), if is_leaf { (commits, *commits_seq) } else { (epochs, decision.epoch.get()) }]
     }
 
     /// Returns the record with this sequence number, as a node's API would.
@@ -207,61 +156,4 @@ pub fn certificate(decision: &Decision) -> DecisionCertificate {
     let by = |index| (ValidatorIndex::new(index).unwrap(), ValidatorSignature::new(vec![0; 64]).unwrap());
     let attestations = QuorumSignatures::new((0..3).map(by).collect()).unwrap();
     DecisionCertificate { epoch, view, height, decision, attestations }
-}
-
-/// The outbox of a node that keeps the heights above `floor`, up to `height`.
-#[derive(Clone, Copy)]
-pub struct ChainView<'a> {
-    chain: &'a Chain,
-    pub height: Height,
-    pub floor: Height,
-}
-
-impl ChainView<'_> {
-    /// Returns the standing of one of four validators.
-    pub fn standing(&self, rank: u32) -> Standing {
-        let head = |partition| self.chain.head_at(partition, self.height);
-        Standing { rank, validators: 4, heads: self.chain.topics.partitions().map(head).collect() }
-    }
-}
-
-impl OutboxReader for ChainView<'_> {
-    fn records(&self, from: Height) -> Result<Vec<HeightRecords>, StoreReadError> {
-        let kept = self.chain.sent.range(from.max(self.floor.next())..);
-        let page = kept.take_while(|(height, _)| **height <= self.height).take(16);
-        let whole = |(height, records): (&Height, &Vec<OutboundRecord>)| HeightRecords {
-            height: *height,
-            epoch: self.chain.decisions[height].1.epoch,
-            records: records
-                .iter()
-                .filter(|one| one.partition != self.chain.topics.epochs())
-                .cloned()
-                .collect(),
-        };
-        Ok(page.map(whole).collect())
-    }
-
-    fn epoch_change(&self, epoch: Epoch) -> Result<Option<EpochChange>, StoreReadError> {
-        let change = self.chain.epoch_changes.get(epoch.get() as usize);
-        Ok(change.filter(|(height, _)| *height <= self.height).map(|(_, change)| change.clone()))
-    }
-
-    fn height_of(&self, partition: Partition, seq: u64) -> Result<Option<Height>, StoreReadError> {
-        match self.chain.heights.get(&(partition, seq)).copied() {
-            Some(height) if height <= self.floor => Err(StoreReadError::Pruned),
-            height => Ok(height.filter(|height| *height <= self.height)),
-        }
-    }
-
-    fn decision(&self, height: Height) -> Result<Option<(u64, Decision)>, StoreReadError> {
-        if height <= self.floor {
-            return Err(StoreReadError::Pruned);
-        }
-        Ok(self.chain.decisions.get(&height).cloned().filter(|_| height <= self.height))
-    }
-
-    fn heads_at(&self, time_ms: u64) -> Result<(Height, OutboxHeads), StoreReadError> {
-        let height = self.chain.height_at(time_ms.saturating_sub(1)).min(self.height).max(self.floor);
-        Ok((height, self.chain.blocks[height.get() as usize].1.clone()))
-    }
 }

@@ -32,7 +32,7 @@ impl Backoff {
         tokio::time::sleep(self.next_pause(retry_after_ms)).await;
     }
 
-    fn next_pause(&mut self, retry_after_ms: Option<u64>) -> Duration {
+    pub(crate) fn next_pause(&mut self, retry_after_ms: Option<u64>) -> Duration {
         let pause = self.0;
         self.0 = pause.saturating_mul(2).min(BACKOFF_MAX);
         match retry_after_ms {

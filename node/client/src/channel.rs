@@ -18,8 +18,8 @@ use super::backoff::Backoff;
 
 /// A call is sent at most 8 times. The pauses add up to more than 2 s, and the node's limit counts by the second.
 const ATTEMPTS_MAX: u32 = 8;
-/// The calls whose request is a stream, which cannot be repeated.
-const STREAMS: [&str; 2] = ["/cybermesh.api.v1.Node/Load", "/cybermesh.api.v1.Bridge/Attach"];
+/// The call whose request is a stream, which cannot be repeated.
+const LOAD: &str = "/cybermesh.api.v1.Node/Load";
 
 /// A connection to one node, with the client's token.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ impl Service<Request<Body>> for NodeChannel {
             request.headers_mut().insert(AUTHORIZATION, authorization.clone());
         }
         let channel = self.channel.clone();
-        if STREAMS.contains(&request.uri().path()) {
+        if request.uri().path() == LOAD {
             return Box::pin(send_once(channel, request));
         }
         Box::pin(send_within_rate(channel, request))

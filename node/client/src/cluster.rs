@@ -1,11 +1,13 @@
 //! The nodes of a cluster, and the failover between them for a single query.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use cybermesh_answers::{Error, Question, State};
 use cybermesh_proto::{ChainId, Code};
 use cybermesh_service::Failure;
 
+use crate::race::{Order, Race};
 use crate::{Channels, Client, ClientError, Endpoint};
 
 /// The addresses and connection settings of a cluster.
@@ -24,6 +26,22 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Returns the cluster with the named node first, or else with a random one.
+    #[must_use]
+    pub fn beginning_at(&self, name: Option<&str>) -> Self {
+        let named = self.nodes.iter().position(|node| Some(node.name.as_str()) == name);
+        let random = (getrandom::u32().unwrap_or_default() as usize).checked_rem(self.nodes.len());
+        let mut cluster = self.clone();
+        cluster.nodes.rotate_left(named.or(random).unwrap_or_default());
+        cluster
+    }
+
+    /// Connects to the node with this index.
+    pub(crate) fn connect(&self, node: usize) -> impl Future<Output = Result<Client, ClientError>> + use<> {
+        let Self { channels, nodes, chain, .. } = self.clone();
+        async move { Client::connect(&channels, &nodes[node], chain).await }
+    }
+
     /// Connects to the first reachable node. An invalid reply is reported as an error, and is not hidden by
     /// trying the next node.
     pub async fn client(&self) -> Result<Client, Failure> {
@@ -46,8 +64,16 @@ impl Cluster {
         let mut unreachable = None;
         let mut pruned = None;
         let mut too_new = None;
-        for node in &self.nodes {
-            match Client::connect(&self.channels, node, self.chain).await {
+        let order = Order::new(self.nodes.len());
+        let mut race = Race::new(&order, |node| self.connect(node));
+        let mut tried = BTreeSet::new();
+
+        while tried.len() < self.nodes.len() {
+            let (node, connected) = race.next().await;
+            if !tried.insert(node) {
+                continue;
+            }
+            match connected {
                 Err(error @ ClientError::TooNew { .. }) => too_new = Some(error.into()),
                 Err(error) if error.is_outage() => unreachable = Some(error),
                 client => match query(client?).await {

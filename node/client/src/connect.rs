@@ -20,7 +20,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -198,39 +198,6 @@ pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<C
         }
     };
     connected.map_err(|error| ClientError::Unreachable { node: node.to_owned(), cause: root_cause(&error) })
-}
-
-/// Opens a channel over the socket that a node has given to its child. The channel cannot reconnect.
-pub async fn connect_parent(socket: std::os::unix::net::UnixStream) -> Result<NodeChannel, ClientError> {
-    let endpoint = Endpoint::from_static("http://localhost")
-        .timeout(CALL_TIMEOUT)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES);
-    let connected = endpoint.connect_with_connector(ParentConnector(Some(socket))).await;
-    let unreachable = |error| ClientError::Unreachable { node: "the node".into(), cause: root_cause(&error) };
-    Ok(NodeChannel { channel: connected.map_err(unreachable)?, authorization: None })
-}
-
-/// Gives tonic an open socket, once.
-struct ParentConnector(Option<std::os::unix::net::UnixStream>);
-
-impl Service<Uri> for ParentConnector {
-    type Response = TokioIo<UnixStream>;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let socket = self.0.take();
-        Box::pin(async move {
-            let socket = socket.ok_or(io::ErrorKind::NotConnected)?;
-            socket.set_nonblocking(true)?;
-            UnixStream::from_std(socket).map(TokioIo::new)
-        })
-    }
 }
 
 /// Returns the innermost cause, such as `Connection refused` instead of `transport error`.

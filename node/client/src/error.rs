@@ -54,6 +54,10 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    pub(crate) fn unreachable(node: &str, cause: &str) -> Self {
+        Self::Unreachable { node: node.to_owned(), cause: cause.to_owned() }
+    }
+
     /// Converts a gRPC status. A status without a refusal code counts as unreachable.
     pub fn from_status(node: &str, status: &Status) -> Self {
         let node = node.to_owned();

@@ -1,154 +1,151 @@
-//! The forwarder's source: a verified stream of whole heights, which moves to the next node if its node fails, lies
-//! or falls behind.
+//! A verified stream of whole heights, which moves to another node if its node fails, lies or falls behind.
 //!
-//! An idle chain and a silent node look alike, so the source asks the nodes in turn for their newest height while no
-//! fresh height arrives. A faulty node can thus delay a sink by some seconds, but can neither stop it nor cause a gap.
+//! An idle chain and a silent node look alike, so a waiting source asks another node for its newest height once a
+//! second. If the stream lacks that height, the source opens a second stream, the rival. The first stream stays open
+//! until the rival overtakes it. A faulty node can thus delay a sink by about a second, but can neither stop it nor
+//! cause a gap. No rule compares the local clock with the time of a block.
 
 mod pace;
 mod queries;
+mod subscription;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_api::pb::node_client::NodeClient;
-use cybermesh_api::{HEIGHTS_REPLY_BYTES_MAX, pb};
-use cybermesh_keys::Fast;
-use cybermesh_proto::consensus::{Decision, ValidatorSet};
-use cybermesh_proto::{ChainId, Code, Epoch, Height, Refusal};
-use cybermesh_service::time::now_ms;
-use cybermesh_verify::LightClient;
-use cybermesh_verify::heights::{HeightPart, HeightsVerifier, VerifiedHeight};
-use cybermesh_verify::replies::{ClaimedDecision, follow_epochs};
-use tokio::task::spawn_blocking;
-use tonic::Streaming;
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::{Code, Height};
+use cybermesh_verify::heights::Detail;
+use futures::future::OptionFuture;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::pruning::{Claim, Offers};
-use super::{Channels, ClientError, Endpoint, NodeChannel};
-use crate::{Contents, ProvenHeight, Source, SourceError};
-use pace::{Pace, Watcher};
-use queries::{Queries, unreachable, within};
+use crate::{ClientError, Cluster, Endpoint, ProvenHeight, Source, SourceError};
+use pace::{PERIOD, Pace, Verdict};
+use queries::{Queries, unreachable};
+use subscription::Subscription;
 
-/// The source checks the pace of its node every 2 s, so it leaves a silent node after about 6 s.
-const PERIOD_MIN: Duration = Duration::from_secs(2);
-/// The period doubles after each slow node, up to 32 s, so that a large block also passes a slow link.
-const PERIOD_MAX: Duration = Duration::from_secs(32);
-
-/// The verified epochs. They outlive a stream, so the next node cannot use keys that are known to be retired.
-type Epochs = Arc<Mutex<LightClient>>;
+/// A stream has 500 ms for a height that another node has proven, which covers the pause between pages.
+const GRACE: Duration = Duration::from_millis(500);
 
 /// A stream of verified heights from one of several nodes. The source connects when it is first used.
 pub struct HeightSource {
-    queries: Queries,
-    /// The index of the node that the source asks first.
-    current: usize,
-    with_items: bool,
-    period: Duration,
-    epochs: Option<Epochs>,
-    watcher: Option<Watcher>,
-    subscription: Option<Subscription>,
+    queries: Arc<Queries>,
+    detail: Detail,
+    /// The nodes, beginning with the node of `stream`. The next rival comes from the second node.
+    nodes: Vec<Endpoint>,
+    /// The height with which the open streams continue.
+    next: Height,
+    stream: Option<Subscription>,
+    rival: Option<Subscription>,
+    /// The open questions for the newest height. Their deadlines limit them to about 20.
+    probes: JoinSet<Option<Height>>,
+    /// The index in the cluster of the node that got the last question, and the time of the next question.
+    probed: usize,
+    probe_at: Instant,
+    pace: Pace,
     offers: Offers,
 }
 
-/// An open `Heights` call.
-struct Subscription {
-    node: Endpoint,
-    /// The stream has its own connection, because unread pages would block the replies to other calls.
-    _connection: NodeClient<NodeChannel>,
-    pages: Streaming<pb::HeightsReply>,
-    epochs: Epochs,
-    /// The verifier is absent while it works on a page, so a cancelled read cannot lose a page unnoticed.
-    verifier: Option<HeightsVerifier>,
-    pace: Pace,
-}
-
+#[allow(clippy::disallowed_methods, reason = "the questions to other nodes have fixed times")]
 impl HeightSource {
-    /// Creates a source that starts at the first of `nodes`. With `items`, each height has its [`Contents`].
+    /// Creates a source that begins at the first node of `cluster`.
     #[must_use]
-    pub fn new(
-        sink_name: &str,
-        channels: Channels,
-        nodes: Vec<Endpoint>,
-        chain: ChainId,
-        items: bool,
-    ) -> Self {
+    pub fn new(sink_name: &str, cluster: &Cluster, detail: Detail) -> Self {
         Self {
-            queries: Queries::new(sink_name, channels, nodes, chain),
-            current: 0,
-            with_items: items,
-            period: PERIOD_MIN,
-            epochs: None,
-            watcher: None,
-            subscription: None,
+            queries: Arc::new(Queries::new(sink_name, cluster.clone())),
+            detail,
+            nodes: cluster.nodes.clone(),
+            next: Height::ZERO,
+            stream: None,
+            rival: None,
+            probes: JoinSet::new(),
+            probed: 0,
+            probe_at: Instant::now() + GRACE,
+            pace: Pace::new(Instant::now()),
             offers: Offers::default(),
         }
     }
 
-    /// Returns all nodes, beginning with the current node.
-    fn round(&self) -> Vec<Endpoint> {
-        let mut nodes = self.queries.nodes.clone();
-        nodes.rotate_left(self.current);
-        nodes
-    }
-
-    fn leave_node(&mut self, error: &ClientError) {
-        self.queries.log_if_invalid(error);
-        self.subscription = None;
-        self.current = (self.current + 1) % self.queries.nodes.len();
-    }
-
-    async fn subscribe(&mut self, node: &Endpoint, from: Height) -> Result<Subscription, ClientError> {
-        let epochs = match self.epochs.clone() {
-            Some(epochs) => epochs,
-            None => Arc::new(Mutex::new(LightClient::new(self.queries.genesis(node).await?))),
-        };
-        self.epochs = Some(Arc::clone(&epochs));
-        let channel = within(node, self.queries.channels.open(node)).await?;
-        let mut connection = NodeClient::new(channel).max_decoding_message_size(HEIGHTS_REPLY_BYTES_MAX);
-        let request = pb::HeightsRequest { from_height: from.get(), items: self.with_items, since_ms: 0 };
-        let call = async {
-            connection.heights(request).await.map_err(|status| ClientError::from_status(&node.name, &status))
-        };
-        let pages = within(node, call).await?.into_inner();
-        let verifier = Some(HeightsVerifier::new(from, self.with_items));
-        let pace = Pace::new(self.period);
-        Ok(Subscription { node: node.clone(), _connection: connection, pages, epochs, verifier, pace })
-    }
-
-    /// Reads from the open stream if it stands at `from`, and otherwise from a new stream.
-    async fn read_from(&mut self, node: &Endpoint, from: Height) -> Result<Vec<ProvenHeight>, ClientError> {
-        let subscription = match self.subscription.take() {
-            Some(subscription) if subscription.is_at(from) => subscription,
-            _ => self.subscribe(node, from).await?,
-        };
-        let subscription = self.subscription.insert(subscription);
-        let watcher = self.watcher.get_or_insert_with(|| Watcher::start(self.queries.unconnected()));
+    /// Returns the next heights of the first node or of a rival, or the error of the first node.
+    async fn race(&mut self) -> Result<Vec<ProvenHeight>, ClientError> {
+        let from = self.next;
         loop {
-            let page = tokio::select! {
-                // A waiting page shows that the sink is slow, and not the node.
+            let open = || Subscription::open(&self.queries, self.nodes[0].clone(), from, self.detail);
+            let stream = self.stream.get_or_insert_with(open);
+            tokio::select! {
                 biased;
-                page = subscription.pages.message() => page,
-                () = subscription.pace.tick() => {
-                    if !subscription.pace.is_live(now_ms()) {
-                        watcher.ask_next_node();
+                result = stream.read(from) => return result,
+                Some(result) = OptionFuture::from(self.rival.as_mut().map(|rival| rival.read(from))) => match result {
+                    Ok(heights) => {
+                        self.promote_rival();
+                        return Ok(heights);
                     }
-                    if subscription.pace.is_too_slow(from, watcher.newest()) {
-                        self.period = PERIOD_MAX.min(self.period * 2);
-                        tracing::warn!(event = "node_too_slow", sink = %self.queries.sink, node = %node.name);
-                        return Err(unreachable(node, "it does not send heights that are already certified"));
+                    Err(error) => {
+                        self.queries.log_if_invalid(&error);
+                        self.rival = None;
                     }
-                    continue;
+                },
+                Some(answer) = self.probes.join_next() => {
+                    if let Ok(Some(due)) = answer {
+                        self.check_pace(due)?;
+                    }
                 }
-            };
-            let page = page.map_err(|status| ClientError::from_status(&node.name, &status))?;
-            let page = page.ok_or_else(|| unreachable(node, "it has ended the stream"))?;
-            let heights = subscription.verify(page, &mut self.queries, self.with_items).await?;
-            if let Some(last) = heights.last() {
-                subscription.pace.advance(last.decision.time_us);
-                self.period = PERIOD_MIN;
-                self.offers.clear();
-                return Ok(heights);
+                () = sleep_until(self.probe_at) => self.probe(),
             }
         }
+    }
+
+    /// Asks the next of the other nodes for its newest height, also while earlier questions are open.
+    fn probe(&mut self) {
+        let nodes = &self.queries.cluster.nodes;
+        self.probed = (self.probed + 1) % nodes.len();
+        if nodes[self.probed].grpc == self.nodes[0].grpc {
+            self.probed = (self.probed + 1) % nodes.len();
+        }
+        self.probe_at = Instant::now() + PERIOD;
+
+        let node = nodes[self.probed].clone();
+        let queries = Arc::clone(&self.queries);
+        self.probes.spawn(async move {
+            let newest = queries.status(&node).await.ok()?.newest?;
+            sleep(GRACE).await;
+            Some(newest.height)
+        });
+    }
+
+    fn check_pace(&mut self, due: Height) -> Result<(), ClientError> {
+        match self.pace.check(self.next, due, Instant::now()) {
+            Verdict::Wait => {}
+            Verdict::CloseRival => self.rival = None,
+            Verdict::OpenRival => {
+                // A lone node is its own rival, because only its connection may be broken.
+                let node = self.nodes.remove(1 % self.nodes.len());
+                self.nodes.push(node.clone());
+                self.rival = Some(Subscription::open(&self.queries, node, self.next, self.detail));
+            }
+            Verdict::GiveUp => {
+                return Err(unreachable(
+                    &self.nodes[0],
+                    "it does not send heights that are already certified",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Continues with the rival, whose node is the last. The slow node takes that place.
+    fn promote_rival(&mut self) {
+        tracing::warn!(event = "node_too_slow", sink = %self.queries.sink, node = %self.nodes[0].name);
+        let last = self.nodes.len() - 1;
+        self.nodes.swap(0, last);
+        self.stream = self.rival.take();
+    }
+
+    fn close_streams(&mut self) {
+        self.stream = None;
+        self.rival = None;
+        self.pace = Pace::new(Instant::now());
     }
 
     /// Asks the nodes that have refused `from` as pruned for their oldest height, and weighs their claims.
@@ -167,7 +164,7 @@ impl HeightSource {
                 claims.push(Claim { node: node.clone(), oldest: status.oldest, faults: status.faults });
             }
         }
-        self.offers.weigh(&self.queries.sink, from, claims, &self.queries.nodes)
+        self.offers.weigh(&self.queries.sink, from, claims, &self.queries.cluster.nodes)
     }
 }
 
@@ -175,21 +172,32 @@ impl Source for HeightSource {
     async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
         // Height 0 has no block, and a node would take it for the newest height.
         let from = from.max(Height::new(1));
-        // Every stream ends some time, so the end of an old stream does not count as this round's attempt.
-        let open = self.subscription.as_ref().filter(|open| open.is_at(from)).map(|open| open.node.clone());
-        if let Some(node) = open {
-            match self.read_from(&node, from).await {
-                Ok(heights) => return Ok(heights),
-                Err(error) => self.leave_node(&error),
-            }
+        if from != self.next {
+            self.close_streams();
+            self.next = from;
         }
+
         let mut failures = Vec::new();
-        for node in self.round() {
-            match self.read_from(&node, from).await {
-                Ok(heights) => return Ok(heights),
+        while let Some(untried) = self.nodes.iter().position(|node| !has_failed(node, &failures)) {
+            self.nodes.rotate_left(untried);
+            // Every stream ends some time, so the end of an old stream does not count as this round's attempt.
+            let is_attempt = self.stream.is_none();
+            match self.race().await {
+                Ok(heights) => {
+                    if let Some(last) = heights.last() {
+                        self.next = last.decision.height.next();
+                        self.pace.advance(last.decision.time_us);
+                    }
+                    self.offers.clear();
+                    return Ok(heights);
+                }
                 Err(error) => {
-                    self.leave_node(&error);
-                    failures.push((node, error));
+                    self.queries.log_if_invalid(&error);
+                    if is_attempt {
+                        failures.push((self.nodes[0].clone(), error));
+                    }
+                    self.close_streams();
+                    self.nodes.rotate_left(1);
                 }
             }
         }
@@ -202,11 +210,15 @@ impl Source for HeightSource {
     }
 }
 
+fn has_failed(node: &Endpoint, failures: &[(Endpoint, ClientError)]) -> bool {
+    failures.iter().any(|(failed, _)| failed.grpc == node.grpc)
+}
+
 fn unavailable(wanted: &str, failures: &[(Endpoint, ClientError)]) -> SourceError {
     let is_denied = failures.iter().any(|(_, error)| error.is_denial());
     // The advice comes first, because the log cuts long texts.
     let advice = if is_denied {
-        " (whole heights need a valid credential with the role auditor for tenant `*`, without limits)"
+        " (heights need the role auditor for tenant `*`, without limits; a bridge needs the role bridge)"
     } else if failures.iter().any(|(_, error)| matches!(error, ClientError::TooNew { .. })) {
         " (protocol.too_new: upgrade this program)"
     } else {
@@ -214,96 +226,4 @@ fn unavailable(wanted: &str, failures: &[(Endpoint, ClientError)]) -> SourceErro
     };
     let causes: Vec<_> = failures.iter().map(|(_, error)| error.to_string()).collect();
     SourceError::Unavailable(format!("no node has sent {wanted}{advice}: {}", causes.join("; ")))
-}
-
-impl Subscription {
-    fn is_at(&self, from: Height) -> bool {
-        self.verifier.as_ref().is_some_and(|verifier| verifier.next_height() == from)
-    }
-
-    /// Returns the heights that a page completes.
-    async fn verify(
-        &mut self,
-        page: pb::HeightsReply,
-        queries: &mut Queries,
-        with_items: bool,
-    ) -> Result<Vec<ProvenHeight>, ClientError> {
-        let (node, epochs) = (&self.node, &self.epochs);
-        let mut verifier = self.verifier.take().ok_or_else(|| unreachable(node, "a read was cancelled"))?;
-        let decode = |proof: pb::Proven| {
-            ClaimedDecision::decode(&proof.decision, &proof.certificate, &proof.newer, &proof.path)
-        };
-        let proof = page.proof.map(decode).transpose();
-        let proof = proof.map_err(|refusal| ClientError::invalid_reply(&node.name, refusal))?;
-        let epoch = proof.as_ref().map_or(Epoch::ZERO, ClaimedDecision::epoch);
-        within(node, follow_to(epoch, node, epochs, queries)).await?;
-        let parts = page.parts.into_iter().map(|pb::HeightPart { decision, header, qc, leaves, items }| {
-            HeightPart { decision, header, qc, leaves, items }
-        });
-        let check = move |light_client: &mut LightClient| -> Result<_, Refusal> {
-            let heights = verifier.accept(parts.collect(), proof, light_client, &Fast)?;
-            Ok((verifier, with_validators(heights, light_client, with_items)?))
-        };
-        let (verifier, heights) = run_check(node, epochs, check).await?;
-        self.verifier = Some(verifier);
-        Ok(heights)
-    }
-}
-
-/// Enters the epochs up to `epoch`, but no later one, which would retire the keys of the pages that are under way.
-async fn follow_to(
-    epoch: Epoch,
-    node: &Endpoint,
-    epochs: &Epochs,
-    queries: &mut Queries,
-) -> Result<(), ClientError> {
-    loop {
-        let known = lock(epochs).epoch();
-        if known >= epoch {
-            return Ok(());
-        }
-        let mut changes = queries.epoch_changes(node, known).await?;
-        changes.truncate(usize::try_from(epoch.get() - known.get()).unwrap_or(usize::MAX));
-        run_check(node, epochs, move |light_client| follow_epochs(light_client, &changes, &Fast)).await?;
-    }
-}
-
-/// Runs a check of the node's reply on a blocking thread.
-async fn run_check<T: Send + 'static>(
-    node: &Endpoint,
-    epochs: &Epochs,
-    check: impl FnOnce(&mut LightClient) -> Result<T, Refusal> + Send + 'static,
-) -> Result<T, ClientError> {
-    let epochs = Arc::clone(epochs);
-    let result = spawn_blocking(move || check(&mut lock(&epochs))).await;
-    let result = result.map_err(|_| unreachable(node, "this program is stopping"))?;
-    result.map_err(|refusal| ClientError::invalid_reply(&node.name, refusal))
-}
-
-fn lock(epochs: &Epochs) -> MutexGuard<'_, LightClient> {
-    epochs.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Adds the validators.
-fn with_validators(
-    heights: Vec<VerifiedHeight>,
-    light_client: &LightClient,
-    with_items: bool,
-) -> Result<Vec<ProvenHeight>, Refusal> {
-    let mut proven = Vec::with_capacity(heights.len());
-    // The heights of an epoch share one copy of its validators.
-    let mut shared: Option<(Epoch, Arc<ValidatorSet>)> = None;
-    for VerifiedHeight { decision, header, qc, leaves, items } in heights {
-        if with_items && shared.as_ref().is_none_or(|(epoch, _)| *epoch != decision.epoch) {
-            shared = Some((decision.epoch, Arc::new(light_client.committee_of(decision.epoch)?.set.clone())));
-        }
-        let contents = shared.as_ref().map(|(_, set)| Contents {
-            items,
-            qc,
-            validators: Arc::clone(set),
-            is_continued: light_client.genesis().genesis().continues.is_some(),
-        });
-        proven.push(ProvenHeight { decision, header, leaves, contents });
-    }
-    Ok(proven)
 }

@@ -18,10 +18,10 @@
 //! | read other rows and complete lists at one height | [`Client::read`] |
 //! | read the keys for which payloads are encrypted | [`Client::reader`], [`Client::readers`] |
 //! | follow the rows of an agent | [`Client::agent_events`] |
+//! | get signed bundles decided, with proof | [`Nodes`] |
 //! | send one signed item | [`send()`] |
 //! | execute a rejected event again | [`redrive`] |
 //! | number, bundle and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`], [`Pipeline`] |
-//! | sign bundles for Kafka | [`submitter::StreamState::sign_for_bus`] |
 
 mod agent;
 mod audit;
@@ -37,11 +37,13 @@ mod endpoints;
 mod error;
 mod heights;
 mod key_signer;
+mod nodes;
 mod numbering;
 mod own_stream;
 mod pipeline;
 
 mod pruning;
+mod race;
 mod readers;
 pub mod redrive;
 mod rpc;
@@ -57,17 +59,20 @@ pub use backoff::Backoff;
 pub use bundling::{BundleSize, GATHER_MAX, draft_bundle, sign_bundle};
 pub use channel::NodeChannel;
 pub use cluster::Cluster;
-pub use connect::{Channels, connect, connect_parent, is_loopback};
+pub use connect::{Channels, connect, is_loopback};
 pub use counter::Counter;
+pub use cybermesh_verify::heights::Detail;
 pub use deny_clauses::DenyClauses;
 pub use draft::{DRAFT_BYTES_MAX, Draft};
 pub use endpoints::{Endpoint, Endpoints, OwnProducer};
 pub use error::ClientError;
 pub use heights::HeightSource;
 pub use key_signer::KeySigner;
-pub use numbering::{BATCH_EVENTS_MAX, Place, UnsignedEvent, unused_seq};
+pub use nodes::{Delivery, Nodes, Number};
+pub use numbering::{BATCH_EVENTS_MAX, Place, UnsignedEvent, WINDOW_EVENTS_MAX, unused_seq};
 pub use own_stream::OwnStream;
 pub use pipeline::Pipeline;
+pub use race::PATIENCE;
 pub use readers::{DECISION_AGE_MS_MAX, unknown_reader};
 pub use rpc::{Client, ProvenItem, ProvenRow};
 pub use send::{Sent, send};

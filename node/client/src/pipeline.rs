@@ -1,7 +1,7 @@
 //! Keeps several batches of one stream in flight, so that an event need not wait for the decision of earlier events.
 //!
 //! An idle pipeline sends at once. A busy one lets its caller gather events until 5 ms after the previous batch. All
-//! batches together have at most [`BATCH_EVENTS_MAX`] events, so a crash leaves no larger gap than one batch would.
+//! batches together have at most [`WINDOW_EVENTS_MAX`] events, which bounds the gap that a crash can leave.
 
 use std::ops::Range;
 use std::path::Path;
@@ -11,8 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::bundling::GATHER_MAX;
-use crate::numbering::{BATCH_EVENTS_MAX, UnsignedEvent};
-use crate::submitter::{Fate, StreamState, Submitter};
+use crate::numbering::{BATCH_EVENTS_MAX, UnsignedEvent, WINDOW_EVENTS_MAX};
 
 /// At most 8 batches are in flight, because each costs the node a call and several proofs.
 const BATCHES_MAX: usize = 8;
@@ -22,9 +21,8 @@ const LEAD_MAX: u64 = 32_768;
 
 /// The batches in flight, each of which ends with a `T`. Dropping the pipeline stops them.
 pub struct Pipeline<T> {
-    submitter: Submitter,
-    /// Each task returns its copy of the submitter and its sequence numbers.
-    batches: JoinSet<(Submitter, Range<u64>, Result<T, Failure>)>,
+    /// Each task also returns its sequence numbers.
+    batches: JoinSet<(Range<u64>, Result<T, Failure>)>,
     /// The sequence numbers of the batches in flight.
     numbers: Vec<Range<u64>>,
     /// The number after the newest batch.
@@ -32,30 +30,21 @@ pub struct Pipeline<T> {
     last_sent: Instant,
 }
 
+impl<T> Default for Pipeline<T> {
+    fn default() -> Self {
+        Self { batches: JoinSet::new(), numbers: Vec::new(), next_seq: 0, last_sent: Instant::now() }
+    }
+}
+
 impl<T: Send + 'static> Pipeline<T> {
-    /// Creates an idle pipeline.
-    pub fn new(submitter: Submitter) -> Self {
-        Self {
-            submitter,
-            batches: JoinSet::new(),
-            numbers: Vec::new(),
-            next_seq: 0,
-            last_sent: Instant::now(),
-        }
-    }
-
-    /// Works like [`Submitter::state`].
-    pub async fn state(&mut self) -> StreamState {
-        self.submitter.state().await
-    }
-
     /// Returns the number of events that the next batch may have.
     pub fn room(&self) -> usize {
         let is_far_behind = |seqs: &Range<u64>| self.next_seq.saturating_sub(seqs.start) >= LEAD_MAX;
         if self.batches.len() >= BATCHES_MAX || self.numbers.iter().any(is_far_behind) {
             return 0;
         }
-        BATCH_EVENTS_MAX.saturating_sub(self.numbers.iter().map(|seqs| seqs.clone().count()).sum())
+        let in_flight = self.numbers.iter().map(|seqs| seqs.clone().count()).sum();
+        WINDOW_EVENTS_MAX.saturating_sub(in_flight).min(BATCH_EVENTS_MAX)
     }
 
     /// Returns the time until which the next batch gathers events, or `None` if the batch leaves at once.
@@ -64,37 +53,30 @@ impl<T: Send + 'static> Pipeline<T> {
         (!self.batches.is_empty() && Instant::now() < until).then_some(until)
     }
 
-    /// Settles at most [`Self::room`] events in the background. `finish` gets them back with their fates.
-    pub fn send(
-        &mut self,
-        events: Vec<UnsignedEvent>,
-        finish: impl FnOnce(Vec<UnsignedEvent>, Vec<Fate>) -> T + Send + 'static,
-    ) {
-        let mut submitter = self.submitter.clone();
+    /// Runs `settle` for at most [`Self::room`] events in the background.
+    pub fn send<F>(&mut self, events: Vec<UnsignedEvent>, settle: impl FnOnce(Vec<UnsignedEvent>) -> F)
+    where
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
         let first = events.first().map_or(self.next_seq, |event| event.seq);
         let seqs = first..first.saturating_add(events.len() as u64);
         self.next_seq = seqs.end;
         self.numbers.push(seqs.clone());
         self.last_sent = Instant::now();
-        self.batches.spawn(async move {
-            let fates = submitter.settle(&events).await;
-            (submitter, seqs, fates.map(|fates| finish(events, fates)))
-        });
+
+        let settled = settle(events);
+        self.batches.spawn(async move { (seqs, settled.await) });
     }
 
     /// Waits for the end of a batch, and frees its room. Returns `None` if the pipeline is idle. The caller may cancel
     /// the wait.
     pub async fn finished(&mut self) -> Option<Result<T, Failure>> {
-        let (submitter, seqs, result) = match self.batches.join_next().await? {
+        let (seqs, result) = match self.batches.join_next().await? {
             Ok(ended) => ended,
             Err(error) => return Some(Err(Failure::file(Path::new("the task of a batch"), &error.into()))),
         };
         if let Some(index) = self.numbers.iter().position(|other| *other == seqs) {
             self.numbers.swap_remove(index);
-        }
-        // The copy may have left a node that answers reads but decides nothing.
-        if submitter.height >= self.submitter.height {
-            self.submitter = submitter;
         }
         Some(result)
     }
@@ -102,54 +84,35 @@ impl<T: Send + 'static> Pipeline<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use cybermesh_proto::{ChainId, Digest};
+    use std::future::{pending, ready};
 
     use super::*;
     use crate::bundling::tests::{events, keys};
-    use crate::{Cluster, KeySigner};
-
-    /// Returns a pipeline without nodes, in which only an empty batch ends.
-    fn pipeline() -> Pipeline<()> {
-        let cluster = Cluster {
-            chain: ChainId(Digest::ZERO),
-            folder: Default::default(),
-            nodes: Vec::new(),
-            brokers: Vec::new(),
-            channels: Default::default(),
-        };
-        Pipeline::new(Submitter::new(
-            Arc::new(KeySigner { keys: keys(1), cluster, readers: Vec::new() }),
-            "test",
-            0,
-        ))
-    }
 
     #[tokio::test]
-    async fn batches_in_flight_share_the_room_of_one_and_an_ended_batch_frees_its_place() {
-        let mut pipeline = pipeline();
+    async fn batches_in_flight_share_one_window_and_an_ended_batch_frees_its_place() {
+        let mut pipeline = Pipeline::<()>::default();
         assert_eq!((pipeline.room(), pipeline.gathers_until()), (256, None));
         assert!(pipeline.finished().await.is_none());
         for _ in 1..BATCHES_MAX {
-            pipeline.send(events(&keys(1), &[1; 2], 0), |_, _| ());
+            pipeline.send(events(&keys(1), &[1; 40], 0), |_| pending());
         }
-        assert_eq!(pipeline.room(), 242);
-        pipeline.send(Vec::new(), |_, _| ());
+        assert_eq!(pipeline.room(), 232);
+        pipeline.send(Vec::new(), |_| ready(Ok(())));
         assert_eq!(pipeline.room(), 0);
         assert!(matches!(pipeline.finished().await, Some(Ok(()))));
-        assert_eq!(pipeline.room(), 242);
+        assert_eq!(pipeline.room(), 232);
     }
 
     #[tokio::test]
     async fn waiting_batch_stops_later_ones_before_they_outrun_its_marks() {
-        let mut pipeline = pipeline();
+        let mut pipeline = Pipeline::<()>::default();
         let mut send = |seq| {
             let mut events = events(&keys(1), &[1], 0);
             events[0].seq = seq;
-            pipeline.send(events, |_, _| ());
+            pipeline.send(events, |_| pending());
             pipeline.room()
         };
-        assert_eq!([1, LEAD_MAX - 1, LEAD_MAX].map(&mut send), [255, 254, 0]);
+        assert_eq!([1, LEAD_MAX - 1, LEAD_MAX].map(&mut send), [256, 256, 0]);
     }
 }

@@ -7,12 +7,14 @@ use cybermesh_answers::Block;
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::pb::query_client::QueryClient;
 use cybermesh_api::{ANSWER_BYTES_MAX, pb};
+use cybermesh_keys::Fast;
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::{Decision, Item, ItemKind};
+use cybermesh_proto::consensus::{Decision, EpochChange, Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::state_proof::StateProof;
+use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
 use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision};
 use cybermesh_verify::{EpochMemory, LightClient, PureRust, Trust, VerifiedReceipt};
@@ -135,6 +137,46 @@ impl Client {
         Ok(ProvenRow { decision, proof })
     }
 
+    /// Reads at most 200 keys at the newest certified height. Each key that the answer leaves out is proven absent.
+    pub(crate) async fn values(
+        &mut self,
+        keys: Vec<Vec<u8>>,
+    ) -> Result<(Decision, BTreeMap<Vec<u8>, Vec<u8>>), ClientError> {
+        let answer = self.node.rows(pb::RowsRequest { keys: keys.clone(), ..Default::default() }).await;
+        let reply = self.reply_of(answer)?;
+        let decision = self.prove(reply.decision.as_ref(), 0).await?;
+        if reply.proofs.len() != keys.len() {
+            return Err(self.mismatch("the reply lacks the proof of a key"));
+        }
+
+        let mut values = BTreeMap::new();
+        for (key, proof) in keys.into_iter().zip(&reply.proofs) {
+            let value = self.check(replies::check_row(proof, &key, &decision))?.value;
+            values.extend(value.map(|value| (key, value.as_slice().to_vec())));
+        }
+        Ok((decision, values))
+    }
+
+    /// Fails unless the node lets this client submit, and follow heights.
+    pub async fn may_submit_and_follow(&mut self) -> Result<(), ClientError> {
+        let answer = self.node.heights(pb::HeightsRequest::default()).await;
+        self.reply_of(answer)?;
+        let answer = self.node.load(stream::empty::<pb::LoadRequest>()).await;
+        self.reply_of(answer).map(drop)
+    }
+
+    /// Returns the verified changes that end the first `count` epochs. The client must not have proven anything yet.
+    pub async fn epoch_changes(mut self, count: u64) -> Result<Vec<EpochChange>, ClientError> {
+        let mut changes = Vec::new();
+        while self.light_client.epoch().get() < count {
+            for bytes in self.follow().await? {
+                changes.push(self.check(decode_canonical::<EpochChange>(&bytes))?);
+            }
+        }
+        changes.retain(|change| change.decision.epoch.get() < count);
+        Ok(changes)
+    }
+
     /// Reads one page of a half-open key range, and returns the start of the next page. Each row is proven,
     /// but completeness is not.
     pub async fn rows(
@@ -143,7 +185,7 @@ impl Client {
         height: u64,
     ) -> Result<(Decision, Vec<StateProof>, Option<Vec<u8>>), ClientError> {
         let (from, below) = range.clone();
-        let request = pb::RowsRequest { from, below, height, limit: 0 };
+        let request = pb::RowsRequest { from, below, height, ..Default::default() };
         let answer = self.node.rows(request).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
@@ -325,7 +367,7 @@ impl Client {
         while self.light_client.epoch() < claimed.epoch() {
             self.follow().await?;
         }
-        let decision = claimed.check(&mut self.light_client, height, &PureRust);
+        let decision = claimed.check(&mut self.light_client, height, &Fast);
         self.check(decision)
     }
 
@@ -338,12 +380,13 @@ impl Client {
         Ok(())
     }
 
-    async fn follow(&mut self) -> Result<(), ClientError> {
+    /// Enters at least one further epoch, and returns the encoded changes.
+    async fn follow(&mut self) -> Result<Vec<Vec<u8>>, ClientError> {
         let from_epoch = self.light_client.epoch().get();
         let answer = self.node.epoch_changes(pb::EpochChangesRequest { from_epoch }).await;
         let epoch_changes = self.reply_of(answer)?.epoch_changes;
         let followed = replies::follow_epochs(&mut self.light_client, &epoch_changes, &PureRust);
-        self.check(followed)
+        self.check(followed.map(|()| epoch_changes))
     }
 
     pub(super) fn reply_of<T>(

@@ -1,19 +1,23 @@
-//! Submits an item to the nodes in turn, with backoff, until the item has an outcome.
+//! Submits an item in a [`Race`] of the nodes, until the item has an outcome.
 //!
 //! Resending is safe: the chain applies an event once for each producer and sequence number, through any
 //! node. After an error the outcome is unknown, and the caller can send the same bytes again to learn it.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::{ChainId, Class, Code, Refusal};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
-use super::{Backoff, Channels, Client, ClientError, Endpoint, ProvenItem};
+use super::{Channels, Client, ClientError, Endpoint, ProvenItem};
+use crate::race::{Order, Race};
 
-/// Time to wait for an outcome from one node before trying the next node.
+/// Time to wait for an outcome in one attempt.
 const OUTCOME_WAIT_MS: u32 = 5000;
+
+/// Running attempts get 10 s beyond the deadline, in which a living node says why it has no outcome.
+const OVERTIME: Duration = Duration::from_secs(10);
 
 /// An item that has an outcome.
 pub struct Sent {
@@ -25,7 +29,7 @@ pub struct Sent {
     pub attempts: u32,
 }
 
-/// Sends an item until its outcome is proven, every reachable node has refused it, or `within` has elapsed.
+/// Sends an item until its outcome is proven, all but f nodes or all reachable ones have refused it, or `within` has elapsed.
 /// The outcome of a bundle is that of its first event. An outcome that is not final is returned only at the deadline.
 /// The function waits for a quota that frees in time.
 pub async fn send(
@@ -36,49 +40,67 @@ pub async fn send(
     within: Duration,
 ) -> Result<Sent, ClientError> {
     let until = Instant::now() + within;
-    let mut backoff = Backoff::default();
-    // `refusals` counts consecutive permanent refusals; `failures` also counts unreachable nodes.
-    let mut refusals = 0;
-    let mut failures = 0;
-    let mut newer_nodes = BTreeSet::new();
-    let mut best =
-        Err(ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() });
-    for (attempts, node) in (1..).zip(nodes.iter().cycle()) {
-        let attempt = try_node(channels, node, chain, item).await;
-        let wait_ms = wait_within(&attempt, until.saturating_duration_since(Instant::now()));
-        let is_refused = is_permanent_refusal(&attempt) && wait_ms.is_none();
-        let is_too_new = matches!(attempt, Err(ClientError::TooNew { .. }));
-        refusals = if is_refused || is_too_new { refusals + 1 } else { 0 };
-        if is_too_new {
-            newer_nodes.insert(&node.name);
-        }
-        let is_unreachable = matches!(attempt, Err(ClientError::Unreachable { .. }));
-        failures = if is_unreachable || is_refused { failures + 1 } else { 0 };
+    let mut best = Err(ClientError::unreachable("the cluster", "no node has answered"));
+    if nodes.is_empty() {
+        return best;
+    }
+
+    let order = Order::new(nodes.len());
+    let mut race = Race::new(&order, |node| try_node(channels, &nodes[node], chain, item));
+    let mut failures = BTreeMap::new();
+    for attempts in 1.. {
+        let Ok((node, attempt)) = timeout_at(until + OVERTIME, race.next()).await else { break };
+        failures.insert(node, Setback::of(&attempt, until.saturating_duration_since(Instant::now())));
+        let count = |wanted| failures.values().filter(|setback| **setback == wanted).count();
+
         let is_final = attempt.as_ref().is_ok_and(|proven| proven.verified.outcome.class() == Class::Final);
-        let attempt = attempt.map(|proven| Sent { proven, node: node.name.clone(), attempts });
+        let attempt = attempt.map(|proven| Sent { proven, node: nodes[node].name.clone(), attempts });
         // The item itself may have ended the client's access, so this refusal says nothing about its outcome.
         if matches!(best, Err(ClientError::Undecided { .. })) && has_lost_access(&attempt) {
             break;
         }
-        // A node that is as old as this program never answers "too new", so a majority suffices.
-        if is_final || refusals == nodes.len() || 2 * newer_nodes.len() > nodes.len() {
+
+        // A node that is as old as this program never answers "too new", so a majority suffices. Up to f nodes may never answer.
+        let is_refused = count(Setback::Refused) >= nodes.len() - (nodes.len() - 1) / 3;
+        if is_final || is_refused || 2 * count(Setback::TooNew) > nodes.len() {
             return attempt;
         }
+
         if rank(&attempt) >= rank(&best) {
             best = attempt;
         }
-        if Instant::now() >= until || (failures >= nodes.len() && is_permanent_refusal(&best)) {
+        let is_hopeless =
+            failures.len() == nodes.len() && count(Setback::Passing) == 0 && is_permanent_refusal(&best);
+        if is_hopeless || Instant::now() >= until {
             break;
         }
-        backoff.wait_for(wait_ms).await;
     }
     best
 }
 
-/// Returns the wait that a refusal names, if the wait ends within the remaining time.
-fn wait_within(attempt: &Result<ProvenItem, ClientError>, remaining: Duration) -> Option<u64> {
-    let Err(ClientError::Refused { refusal, .. }) = attempt else { return None };
-    refusal.retry_after_ms.filter(|ms| Duration::from_millis(*ms) < remaining)
+/// The reason why the newest attempt at one node has not ended the work.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setback {
+    Refused,
+    TooNew,
+    Unreachable,
+    /// Another attempt may succeed.
+    Passing,
+}
+
+impl Setback {
+    fn of(attempt: &Result<ProvenItem, ClientError>, remaining: Duration) -> Self {
+        match attempt {
+            Err(ClientError::TooNew { .. }) => Self::TooNew,
+            Err(ClientError::Unreachable { .. }) => Self::Unreachable,
+            Err(ClientError::Refused { refusal, .. }) if is_permanent(refusal.code) => {
+                let frees_in_time =
+                    refusal.retry_after_ms.is_some_and(|ms| Duration::from_millis(ms) < remaining);
+                if frees_in_time { Self::Passing } else { Self::Refused }
+            }
+            _ => Self::Passing,
+        }
+    }
 }
 
 /// Ranks results by how informative they are. An unreachable node must not hide the reply of another node.
@@ -139,4 +161,20 @@ pub(crate) fn is_permanent(code: Code) -> bool {
     matches!(code, Code::EventSeqUsed | Code::EventTooManyStreams | Code::ConfigUnsafe)
         || code.name().starts_with("auth")
         || (code.class() == Class::NotInBlock && !code.name().starts_with("mempool"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn used_quota_is_a_refusal_only_if_it_frees_too_late() {
+        let setback = |code, retry_after_ms| {
+            let refusal = Refusal { retry_after_ms, ..Refusal::new(code, "") };
+            Setback::of(&Err(ClientError::Refused { node: "node-1".into(), refusal }), Duration::from_secs(5))
+        };
+        assert!(setback(Code::QuotaExceeded, Some(4000)) == Setback::Passing);
+        assert!(setback(Code::QuotaExceeded, Some(6000)) == Setback::Refused);
+        assert!(setback(Code::MempoolFull, None) == Setback::Passing);
+    }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cybermesh_proto::Height;
+use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{Decision, Header, ValidatorSet};
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::receipt::TxLeaf;
@@ -18,6 +19,8 @@ pub struct ProvenHeight {
     pub leaves: Vec<Leaf>,
     /// The contents of the block, if the source was opened with items.
     pub contents: Option<Contents>,
+    /// The commits record, if the source was opened with commits and the height has leaves.
+    pub commit: Option<CommitsRecord>,
 }
 
 /// The parts of a height that only the archive needs.

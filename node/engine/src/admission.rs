@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn flooding_client_does_not_delay_the_bridge_reports_or_other_clients() {
+    fn flooding_client_does_not_delay_reports_or_other_clients() {
         let node = TestNode::new();
         let put = |from, kind, bytes| {
             let (answer, answered) = oneshot::channel();
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(junk().unwrap_err().code, Code::MempoolFull);
         let event = |seq| signed(&anomaly(&node.producer, seq), &node.producer);
         let others = [
-            put(Submitter::Bus, ItemKind::Event, event(1)).unwrap(),
+            put(Submitter::Principal(Digest::ZERO), ItemKind::Event, event(1)).unwrap(),
             put(Submitter::Reports, ItemKind::Report, report(&node)).unwrap(),
             put(Submitter::Connection(2), ItemKind::Event, event(2)).unwrap(),
         ];
@@ -209,7 +209,7 @@ mod tests {
         let event = signed(&anomaly(&node.producer, 1), &node.producer);
         for bytes in [event, vec![0]].into_iter().cycle().take(3 * GROUP_MAX) {
             let submission = Submission { kind: ItemKind::Event, bytes, answer: oneshot::channel().0 };
-            node.shared.submissions.put(Submitter::Bus, submission).unwrap();
+            node.shared.submissions.put(Submitter::Principal(Digest::ZERO), submission).unwrap();
         }
         let take = |seconds| node.shared.mempool.take(Some(Instant::now() + Duration::from_secs(seconds)));
         let (while_busy, afterwards) = std::thread::scope(|scope| {

@@ -19,12 +19,10 @@ use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::{Batch, BatchRef, Block};
-use cybermesh_proto::limits::{BATCH_TRANSACTIONS_MAX, BLOCK_TRANSACTIONS_MAX};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{BlockId, Code};
-use cybermesh_state::{Commit, Horizon, StateError, StateStore, is_final};
+use cybermesh_state::{Commit, Horizon, StateError, StateStore};
 
-use crate::bus_feed::{AppliedBlock, BusFeed};
 use crate::clock;
 use crate::handle::Rebuild;
 use crate::mailbox::Taken;
@@ -47,7 +45,6 @@ const REPLAYS: [Code; 5] = [
 pub(crate) struct Applier {
     shared: Arc<Shared>,
     store: StateStore,
-    bus_feed: Arc<BusFeed>,
     /// The block that waits for its batches, or for disk space.
     next: Option<Arc<Block>>,
     /// The executed block whose result is not written yet.
@@ -65,8 +62,8 @@ struct Executed {
 }
 
 impl Applier {
-    pub(crate) fn new(shared: Arc<Shared>, store: StateStore, bus_feed: Arc<BusFeed>) -> Self {
-        Self { shared, store, bus_feed, next: None, result: None, horizon: None }
+    pub(crate) fn new(shared: Arc<Shared>, store: StateStore) -> Self {
+        Self { shared, store, next: None, result: None, horizon: None }
     }
 
     /// Runs the thread until the engine stops.
@@ -153,15 +150,6 @@ impl Applier {
         Ok(Executed { block: Arc::clone(block), batches, decoded, applied })
     }
 
-    /// Returns whether the block of these batches could have ordered another full batch.
-    fn has_capacity(&self, batches: &[Batch]) -> bool {
-        let limits = &self.shared.chain.limits;
-        let bytes: u64 = batches.iter().map(|batch| batch.header.bytes.get()).sum();
-        let transactions: u64 = batches.iter().map(|batch| batch.header.count.get()).sum();
-        bytes + u64::from(limits.batch_bytes) <= u64::from(limits.block_bytes)
-            && transactions <= (BLOCK_TRANSACTIONS_MAX - BATCH_TRANSACTIONS_MAX) as u64
-    }
-
     /// Requests a snapshot if a read has met a damaged row, and returns the text of the error.
     fn failed_read(&self, error: &StateError) -> String {
         if let Some(reason) = Rebuild::after(error) {
@@ -211,7 +199,6 @@ impl Applier {
         metrics.events.inc_by(applied.items.iter().filter(|item| item.search_keys.is_some()).count() as u64);
         metrics.evicted.inc_by(applied.evicted);
         metrics.left_out.inc_by(applied.left_out);
-        self.bus_feed.push(|| applied_block(&applied, self.has_capacity(&batches)));
         self.shared.status.send_modify(|status| status.applied = height);
         let timed = TimedBlock {
             height,
@@ -248,14 +235,6 @@ impl Applier {
     }
 }
 
-fn applied_block(applied: &Applied, had_capacity: bool) -> AppliedBlock {
-    let height = applied.decision.height;
-    let time_us = applied.decision.time_us;
-    let is_listed = |outcome| is_final(outcome) && outcome != Code::EventSeqUsed.number();
-    let finalized = applied.items.iter().filter(|item| is_listed(item.outcome)).map(|item| item.id).collect();
-    AppliedBlock { height, time_us, had_capacity, finalized }
-}
-
 fn execution(applied: &Applied) -> Execution {
     let quarantines = applied.quarantines.iter();
     Execution {
@@ -280,7 +259,7 @@ mod tests {
         let mut node = TestNode::new();
         let (shared, store) = (Arc::clone(&node.shared), node.state.take().unwrap());
         let block = node.chain(1).remove(0);
-        let mut applier = Applier::new(Arc::clone(&shared), store, Arc::default());
+        let mut applier = Applier::new(Arc::clone(&shared), store);
         applier.next = Some(Arc::clone(&block));
         applier.execute_next();
         assert!(applier.result.is_none());

@@ -128,11 +128,7 @@ impl Committees {
 
     /// The newest link to a validator of an epoch.
     pub(crate) fn link_to(&self, validator: ValidatorIndex, epoch: Epoch) -> Option<Peer> {
-        self.link_of(self.of(epoch)?.set.get(validator).ok()?.libp2p)
-    }
-
-    /// The newest link to a network key.
-    pub(crate) fn link_of(&self, key: Fixed<32>) -> Option<Peer> {
+        let key = self.of(epoch)?.set.get(validator).ok()?.libp2p;
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
         links.iter().rfind(|(_, linked_key)| **linked_key == key).map(|(peer, _)| *peer)
     }

@@ -68,8 +68,6 @@ pub(crate) struct ConsensusTask {
     pace: Duration,
     /// The time at which the validators of the previous epoch lose their links.
     grace_ends: Option<Instant>,
-    /// Whether those validators may link because this node fetches records.
-    is_fetching: bool,
     /// The number of sync requests so far, which rotates their destination.
     requests: usize,
     status_updated: Option<Instant>,
@@ -103,7 +101,6 @@ impl ConsensusTask {
             readiness: Readiness::default(),
             pace: Duration::ZERO,
             grace_ends: None,
-            is_fetching: false,
             requests: 0,
             status_updated: None,
             diverged: None,
@@ -158,10 +155,8 @@ impl ConsensusTask {
     /// Does the work that is due once per heartbeat.
     fn before_heartbeat(&mut self) {
         self.step(Input::Pruned(self.shared.state.oldest()));
-        let was_fetching = std::mem::replace(&mut self.is_fetching, self.shared.published.is_fetching());
-        if self.grace_ends.take_if(|end| *end <= Instant::now()).is_some() || was_fetching != self.is_fetching
-        {
-            self.shared.update_members(self.is_fetching || self.grace_ends.is_some());
+        if self.grace_ends.take_if(|end| *end <= Instant::now()).is_some() {
+            self.shared.update_members(false);
         }
         // The heartbeat may reveal silent validators, and no other event may follow for a second.
         self.status_updated = None;

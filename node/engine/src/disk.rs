@@ -32,14 +32,6 @@ pub struct DiskReading {
     pub reserve: u64,
 }
 
-impl DiskReading {
-    /// Returns whether less than twice the reserve is free. The node then gives up the records that wait for Kafka.
-    #[must_use]
-    pub const fn is_near_reserve(self) -> bool {
-        self.free / 2 < self.reserve
-    }
-}
-
 /// A function that measures the disk.
 pub type DiskProbe = Box<dyn Fn() -> io::Result<DiskReading> + Send + Sync>;
 
@@ -53,7 +45,6 @@ pub(crate) struct Disk {
 #[derive(Default)]
 struct Inner {
     space: DiskSpace,
-    is_near_reserve: bool,
     refused_at: Option<Instant>,
     closed: bool,
 }
@@ -65,10 +56,6 @@ impl Disk {
 
     pub(crate) fn space(&self) -> DiskSpace {
         self.lock().space
-    }
-
-    pub(crate) fn is_near_reserve(&self) -> bool {
-        self.lock().is_near_reserve
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -105,7 +92,6 @@ impl Disk {
 
     pub(crate) fn on_reading(&self, reading: DiskReading) -> DiskSpace {
         let mut inner = self.lock();
-        inner.is_near_reserve = reading.is_near_reserve();
         if inner.refused_at.is_none() {
             inner.space = inner.space.after(reading.free, reading.reserve);
         }

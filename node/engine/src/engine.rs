@@ -49,8 +49,6 @@ pub struct EngineParts {
     pub state: StateStore,
     /// The amount of history to keep.
     pub retention: Retention,
-    /// Whether the node has a bridge, so that pruning waits for [`Publishing::release`](crate::Publishing::release).
-    pub has_bridge: bool,
     /// The function that measures the disk of the stores.
     pub disk: DiskProbe,
     /// The network through which the engine reaches its peers.
@@ -102,7 +100,6 @@ impl Engine {
             state: reader,
             payload: Arc::new(parts.payload),
             metrics,
-            has_bridge: parts.has_bridge,
             certified,
         }));
         shared.update_members(false);
@@ -113,7 +110,7 @@ impl Engine {
         let mempool = MempoolTask::new(Arc::clone(&shared), handle.clone());
         parts.state.on_full_disk(shared.disk.wait_for_space());
         shared.payload.on_full_disk(shared.disk.wait_for_space());
-        let applier = Applier::new(Arc::clone(&shared), parts.state, Arc::clone(&handle.bus_feed));
+        let applier = Applier::new(Arc::clone(&shared), parts.state);
         let pruner = Pruner::new(Arc::clone(&shared), parts.retention, &parts.metrics)?;
         let mut engine = Self { shared, handle, threads: Vec::new() };
         engine.watch_disk(parts.disk, &parts.metrics)?;

@@ -1,4 +1,4 @@
-//! The handle through which the API and the bus read the chain and submit items, and the queues behind it.
+//! The handle through which the API reads the chain and submits items, and the queues behind it.
 //!
 //! Each submitter has its own queue, and the queues are served fairly by bytes, so a flood delays only its
 //! sender. An item enters its queue immediately. No slot is reserved for a waiting future, so a client that
@@ -22,10 +22,8 @@ use cybermesh_state::{PayloadStore, StateError, StateReader};
 use prometheus::IntCounter;
 use tokio::sync::{broadcast, oneshot, watch};
 
-use crate::bus_feed::BusFeed;
 use crate::heartbeats::Heartbeats;
 use crate::mailbox::{Mailbox, Taken};
-use crate::published::Publishing;
 
 /// The newest certified decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -211,8 +209,6 @@ pub struct EngineHandle {
     pub certified: watch::Receiver<CertifiedHead>,
     /// The status of the engine.
     pub status: watch::Receiver<Status>,
-    /// The applied blocks that wait for the bridge.
-    pub bus_feed: Arc<BusFeed>,
     /// The gravest pending reason to fetch a snapshot. The engine only asks, and goes on with its stores.
     pub rebuild: watch::Sender<Option<Rebuild>>,
     /// Whether the peers' snapshots are too new for this program. The join sets the flag, which changes only the status.
@@ -221,8 +217,6 @@ pub struct EngineHandle {
     pub signatures: Arc<dyn SignatureCheck>,
     /// The newest heartbeat of each validator.
     pub heartbeats: Heartbeats,
-    /// The limit of pruning, and the exchange of records with peers.
-    pub publishing: Publishing,
     pub(crate) dropped: broadcast::Sender<Dropped>,
     pub(crate) outcomes: broadcast::Sender<Arc<BlockOutcomes>>,
     pub(crate) submissions: Submissions,
@@ -239,7 +233,6 @@ impl EngineHandle {
         status: watch::Receiver<Status>,
         submissions: Submissions,
     ) -> Self {
-        let bus_feed = Arc::default();
         let dropped = broadcast::channel(DROPPED_MAX).0;
         let outcomes = broadcast::channel(OUTCOMES_MAX).0;
         let rebuild = watch::Sender::new(None);
@@ -249,12 +242,10 @@ impl EngineHandle {
             payload,
             certified,
             status,
-            bus_feed,
             rebuild,
             snapshots_too_new: Arc::default(),
             signatures: Arc::new(Fast),
             heartbeats: Heartbeats::default(),
-            publishing: Publishing::default(),
             dropped,
             outcomes,
             submissions,
@@ -324,8 +315,6 @@ pub enum Submitter {
     Connection(u64),
     /// An agent, or all agents of a tenant, identified by the SHA-256 of the path or the tenant.
     Agent(Digest),
-    /// The bridge of this node.
-    Bus,
     /// This node, when it reports on its own audit log.
     Reports,
 }
@@ -421,7 +410,7 @@ mod tests {
         for connection in 1..=10 {
             let flood: Vec<_> = (0..23).map(|_| put(Submitter::Connection(connection))).collect();
             drop(flood);
-            others.extend([put(Submitter::Bus), put(Submitter::Connection(0))]);
+            others.extend([put(Submitter::Reports), put(Submitter::Connection(0))]);
             assert!(submissions.depth() <= others.len() + 40, "{} MiB are queued", submissions.depth());
         }
         let served = std::iter::from_fn(|| submissions.try_take()).filter(|one| !one.answer.is_closed());

@@ -2,8 +2,8 @@
 //! to the stores and the network.
 //!
 //! The engine does not depend on libp2p, gRPC or configuration files. Messages leave through a
-//! [`Network`](cybermesh_proto::network::Network) and arrive through the [`InboundSink`]. The API and the bus
-//! use an [`EngineHandle`].
+//! [`Network`](cybermesh_proto::network::Network) and arrive through the [`InboundSink`]. The API
+//! uses an [`EngineHandle`].
 //!
 //! **Guarantees**: effects are performed in order. A proposal, vote, timeout or attestation leaves the node only
 //! after its safety record is on disk. A batch may leave before its write.
@@ -30,7 +30,7 @@
 //! | `consensus` | verifies small messages, drives the core, signs, writes the safety record | 24 MiB per peer | drops; the peer resends |
 //! | `signer` (only with a token) | signs for `consensus`, and retries while the token is away | the statements that the core expects | – |
 //! | `worker` (one or more) | verifies batches and blocks, serves sync requests | 24 MiB per peer | drops; the peer resends |
-//! | `snapshots` | serves pieces of snapshots and old records, and pins versions | 6 requests per peer | drops; the peer resends |
+//! | `snapshots` | serves pieces of snapshots, and pins versions | 6 requests per peer | drops; the peer resends |
 //! | `mempool` | drives the batch state machine | 24 MiB per peer | drops; the batch is requested later |
 //! | `payload_writer` | writes the payload store | the senders' work in flight | – |
 //! | `apply` | executes blocks, writes the state store | one execution at a time, ordered by the core | – |
@@ -42,7 +42,6 @@
 
 mod admission;
 mod apply;
-mod bus_feed;
 mod caches;
 mod clock;
 mod committees;
@@ -60,7 +59,6 @@ mod messages;
 mod metrics;
 mod payload_writer;
 mod pins;
-mod published;
 mod readiness;
 mod recovery;
 mod registry;
@@ -76,7 +74,6 @@ mod test_node;
 mod timed;
 mod verifier;
 
-pub use bus_feed::{AppliedBlock, BusFeed};
 pub use cybermesh_mempool::DiskSpace;
 pub use disk::{DiskProbe, DiskReading, report_full_disk};
 pub use engine::{Engine, EngineParts};
@@ -86,7 +83,6 @@ pub use handle::{
     Rebuild, SUBMISSION_BYTES, Status, Submission, Submissions, Submitter, answer,
 };
 pub use heartbeats::Heartbeats;
-pub use published::{Peers, Publishing};
 pub use replay::{Replayed, certified_on_disk, replay};
 pub use timed::{TimedBlock, TimedBlocks, TimedEvent};
 pub use verifier::InboundSink;

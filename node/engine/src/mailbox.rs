@@ -303,7 +303,7 @@ mod tests {
     fn a_new_sender_for_each_item_neither_piles_up_nor_starves_a_steady_sender() {
         let mailbox =
             Mailbox::with_item_cost(ITEM_COST, IntCounter::new("refused", "Refused items").unwrap());
-        (0..3).for_each(|_| assert!(mailbox.offer(0, 0, "bus")));
+        (0..3).for_each(|_| assert!(mailbox.offer(0, 0, "other")));
         for connection in 1..=10 * QUEUES_KEPT {
             assert!(mailbox.offer(connection, 0, "client"));
             assert!(mailbox.try_take().is_some());

@@ -51,9 +51,9 @@ impl Recovery<'_> {
             .map_err(|cause| EngineError::Start(format!("getrandom failed: {cause}")))?;
         let mut start = Start::first(self.genesis, self.key, Fixed(nonce), clock::now());
         start.config = self.config.clone();
-        start.synced_generation = Generation(self.state.synced_generation());
         start.lost_store = self.lost_store;
         let (record, writer) = Writer::open(&self.record.bytes);
+        start.synced_generation = Generation(self.state.synced_generation()).max(writer.generation());
         let blocks = record.as_deref().map(tips).unwrap_or_default();
         start.record = match record {
             Some(record) => StoredRecord::Record(record),
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn stored_epoch_change_of_another_result_halts_the_core_in_the_old_epoch() {
         let mut node = TestNode::new();
-        node.apply_first(&Arc::default());
+        node.apply_first();
         let (shared, height) = (&node.shared, Height::new(1));
         let own = shared.state.decision(height).unwrap().unwrap();
         let decision = Decision { next_protocol_version: own.protocol_version + 1, ..own.clone() };

@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn key_read_below_the_newest_height_is_not_cached_after_start() {
         let mut node = TestNode::new();
-        node.apply_first(&Arc::default());
+        node.apply_first();
         let (keys, kid) = (KeyCache::new(&node.shared.state), node.producer.key_list().kid());
         let [before, newest] = [0, 1].map(Height::new);
         // The newest height may have registered the key.

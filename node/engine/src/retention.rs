@@ -8,9 +8,6 @@
 //! Deleting and merging files can take long, so no commit and no vote waits for them. A restart continues from
 //! the floors in the state store.
 //!
-//! A node with a bridge keeps the heights whose records are not published, whatever its windows and its size limit
-//! say. It gives them up, oldest first, once its disk is near the reserve, so an outage of Kafka stops no decision.
-//!
 //! The thread measures the two databases and not their folder, so a foreign file costs no history.
 
 use std::sync::Arc;
@@ -36,10 +33,6 @@ const SEGMENT_PAUSE: Duration = Duration::from_millis(50);
 const MERGE_PAUSE: Duration = Duration::from_secs(20);
 /// A restart and a rollback need the undo records from the certified height on. The replay check reads 256 earlier ones.
 const UNDO_HEIGHTS: u64 = 256;
-/// Near the reserve, the node gives up 1/4 of the unpublished heights at a time.
-const GIVE_UP_SHARES: u64 = 4;
-/// The stores then have 10 s to free the space.
-const GIVE_UP_PAUSE: Duration = Duration::from_secs(10);
 
 /// The state of the `retention` thread.
 pub(crate) struct Pruner {
@@ -52,10 +45,6 @@ pub(crate) struct Pruner {
     /// The last horizon.
     goal: Horizon,
     last_merge: Instant,
-    /// The height up to which the node has given up its unpublished records, until the disk recovers.
-    given_up: Height,
-    /// The earliest time at which the node gives up more.
-    next_give_up: Instant,
     bytes: Gauge,
     oldest: GaugeVec,
     kept: GaugeVec,
@@ -81,8 +70,6 @@ impl Pruner {
             last_step: Instant::now(),
             goal: Horizon { blocks: Height::ZERO, undo: Height::ZERO, journal: Height::ZERO },
             last_merge: Instant::now(),
-            given_up: Height::ZERO,
-            next_give_up: Instant::now(),
             bytes: gauge("cybermesh_storage_bytes", "Size of the state store and the payload store")?,
             oldest: by_window("cybermesh_storage_oldest_height", "Oldest kept height, by window")?,
             kept: by_window("cybermesh_storage_kept_seconds", "Age of the oldest kept height, by window")?,
@@ -105,7 +92,6 @@ impl Pruner {
 
     /// Frees the space of pruned heights, and then sets the next horizon. Returns the pause that follows.
     fn round(&mut self) -> Result<Duration, StateError> {
-        self.give_up_records(Instant::now());
         let Shared { state, payload, chain, apply, disk, .. } = &*self.shared;
         if state.reclaim(payload, 2 * u64::from(chain.limits.registry_lag))? {
             return Ok(STEP_PAUSE);
@@ -137,24 +123,6 @@ impl Pruner {
         Ok(if is_merging { SEGMENT_PAUSE } else { ROUND_PAUSE })
     }
 
-    /// Lets pruning pass unpublished records: a share of them near the reserve, and all of them at the reserve.
-    fn give_up_records(&mut self, now: Instant) {
-        let Shared { state, disk, published, .. } = &*self.shared;
-        let Some(published) = published.height() else { return };
-        if !disk.is_near_reserve() {
-            self.given_up = Height::ZERO;
-            return;
-        }
-        if now < self.next_give_up {
-            return;
-        }
-        self.next_give_up = now + GIVE_UP_PAUSE;
-        let from = published.max(self.given_up).max(state.oldest()).get();
-        let shares = if disk.space() == DiskSpace::Ample { GIVE_UP_SHARES } else { 1 };
-        let heights = self.shared.certified_height().get().saturating_sub(from).div_ceil(shares);
-        self.given_up = Height::new(from + heights);
-    }
-
     /// Returns the newest certified height on disk with the kept history, or `None` before the first certificate.
     fn history(&self) -> Result<Option<(Height, History)>, StateError> {
         let Shared { state, payload, chain, committees, .. } = &*self.shared;
@@ -170,7 +138,6 @@ impl Pruner {
         let history = History {
             floors: Floors { blocks: state.oldest(), events },
             settled: header.anchor_height,
-            published: self.shared.published.height().map_or(certified, |height| height.max(self.given_up)),
             now: state.time_of(certified)?,
             cut: Cut::NONE,
             validators: committee.set.n(),
@@ -195,7 +162,6 @@ impl Pruner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::DiskReading;
     use crate::test_node::TestNode;
 
     fn pruner(node: &TestNode) -> Pruner {
@@ -204,38 +170,15 @@ mod tests {
     }
 
     #[test]
-    fn height_is_kept_until_it_is_released_or_the_disk_is_near_its_reserve() {
+    fn height_counts_only_once_its_certificate_is_on_disk() {
         let mut node = TestNode::new();
         let batch = node.batch(1, 1, &node.producer);
-        node.apply_first_with(&Arc::default(), &[batch]);
+        node.apply_first_with(&[batch]);
         node.shared.certified.send_modify(|head| head.height = Height::new(1));
-        let mut pruner = pruner(&node);
+        let pruner = pruner(&node);
         node.shared.payload.defer_certificate(Height::new(1), vec![1]);
         assert!(pruner.history().unwrap().is_none(), "a crash would lose the certificate");
         node.shared.payload.put(&[]).unwrap();
-        let published = |pruner: &Pruner| pruner.history().unwrap().unwrap().1.published.get();
-        assert_eq!(published(&pruner), 0);
-        for height in [1, 0] {
-            node.shared.handle().publishing.release(Height::new(height));
-            assert_eq!(published(&pruner), height);
-        }
-        node.shared.disk.on_reading(DiskReading { free: 199, reserve: 100 });
-        pruner.give_up_records(Instant::now());
-        assert_eq!(published(&pruner), 1);
-    }
-
-    #[test]
-    fn short_disk_gives_up_a_quarter_at_a_time_and_everything_at_the_reserve_until_it_recovers() {
-        let node = TestNode::new();
-        node.shared.certified.send_modify(|head| head.height = Height::new(1600));
-        let mut pruner = pruner(&node);
-        let start = Instant::now();
-        let given_up =
-            [(0, 200), (1, 199), (2, 199), (11, 150), (30, 500), (40, 99)].map(|(second, free)| {
-                node.shared.disk.on_reading(DiskReading { free, reserve: 100 });
-                pruner.give_up_records(start + Duration::from_secs(second));
-                pruner.given_up.get()
-            });
-        assert_eq!(given_up, [0, 400, 400, 700, 0, 1600]);
+        assert_eq!(pruner.history().unwrap().unwrap().0, Height::new(1));
     }
 }

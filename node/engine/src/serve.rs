@@ -7,7 +7,6 @@
 use std::time::Instant;
 
 use cybermesh_consensus::{Outbound, codec};
-use cybermesh_proto::commits::RecordsRequest;
 use cybermesh_proto::consensus::{Batch, Block, BlocksResponse, Branch, CatchUpResponse, EpochChange};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::network::{Destination, Peer};
@@ -120,15 +119,6 @@ pub(crate) fn snapshot_piece(shared: &Shared, pins: &mut Pins, to: Peer, request
     shared.network.send(Destination::Peer(to), Kind::SnapshotResponse, encode_canonical(&response).into());
 }
 
-/// Sends the outbound records that Kafka may lack.
-pub(crate) fn records(shared: &Shared, to: Peer, request: RecordsRequest) {
-    if shared.committees.may_follow(to)
-        && let Some(response) = shared.published.response(request)
-    {
-        shared.network.send(Destination::Peer(to), Kind::RecordsResponse, encode_canonical(&response).into());
-    }
-}
-
 /// Pins the newest certified version for a joining peer. If all pins are taken, the peer shares the newest pin that
 /// has a certificate of the current validators, because it refuses a head that rests on retired keys.
 fn offered_version(shared: &Shared, pins: &mut Pins, peer: Fixed<32>) -> Result<Version, StateError> {
@@ -167,8 +157,6 @@ mod tests {
 
     use cybermesh_fixtures::cluster;
     use cybermesh_mempool::BatchData;
-    use cybermesh_proto::Count;
-    use cybermesh_proto::commits::RecordsResponse;
     use cybermesh_proto::consensus::Committee;
     use cybermesh_state::Payload;
 
@@ -191,12 +179,7 @@ mod tests {
             node.shared.unwritten.lock().insert(id, BatchData::Decided(batch));
             id
         });
-        let request = RecordsRequest { commit: Count::new(1), skip: Count::ZERO };
-        let response =
-            |request| Some(RecordsResponse { request, kept_after: None, records: List::default() });
-        node.shared.handle().publishing.serve(response);
         let answers = |peer| {
-            records(&node.shared, peer, request);
             ids.into_iter().for_each(|id| batch(&node.shared, peer, id));
             snapshot_piece(
                 &node.shared,
@@ -206,10 +189,7 @@ mod tests {
             );
             std::mem::take(&mut *node.network.sent.lock().unwrap())
         };
-        assert_eq!(
-            answers(Peer(2)),
-            [Kind::RecordsResponse, Kind::Batch, Kind::Batch, Kind::SnapshotResponse]
-        );
+        assert_eq!(answers(Peer(2)), [Kind::Batch, Kind::Batch, Kind::SnapshotResponse]);
         assert_eq!(answers(Peer(3)), [Kind::Batch]);
 
         let mut later = Block::clone(&node.chain(1)[0]);

@@ -26,7 +26,6 @@ use crate::heartbeats::Heartbeats;
 use crate::mailbox::{ITEM_COST, Mailbox, Sender};
 use crate::messages::{ApplyMsg, ConsensusMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
-use crate::published::{Published, Publishing};
 use crate::timed::TimedBlocks;
 
 /// The mailboxes, stores, caches and handles that more than one thread uses.
@@ -38,7 +37,7 @@ pub(crate) struct Shared {
     /// The Ed25519 key that identifies this node in every validator set.
     pub(crate) key: Fixed<32>,
     pub(crate) network: Arc<dyn Network>,
-    pub(crate) committees: Arc<Committees>,
+    pub(crate) committees: Committees,
     pub(crate) state: StateReader,
     pub(crate) payload: Arc<PayloadStore>,
     pub(crate) disk: Arc<Disk>,
@@ -48,7 +47,6 @@ pub(crate) struct Shared {
     /// The verifier for signatures of validators.
     pub(crate) signatures: Arc<SignatureCache>,
     pub(crate) heartbeats: Heartbeats,
-    pub(crate) published: Arc<Published>,
     pub(crate) metrics: Metrics,
 
     pub(crate) submissions: Submissions,
@@ -84,7 +82,6 @@ pub(crate) struct SharedParts {
     pub(crate) state: StateReader,
     pub(crate) payload: Arc<PayloadStore>,
     pub(crate) metrics: Metrics,
-    pub(crate) has_bridge: bool,
     /// The recovered head, or `None` before the first certificate.
     pub(crate) certified: Option<CertifiedHead>,
 }
@@ -108,9 +105,6 @@ impl Shared {
         parts.metrics.certified.set(i64::try_from(head.height.get()).unwrap_or(i64::MAX));
         let dropped = parts.metrics.dropped.clone();
         let dropped = |queue: &str| dropped.with_label_values(&[queue]);
-        let committees = Arc::new(parts.committees);
-        let published =
-            Published::new(parts.has_bridge, parts.key, Arc::clone(&committees), Arc::clone(&parts.network));
         Self {
             chain: Chain::new(&parts.genesis).with_threads(hashing_threads()),
             rules: Rules::new(&parts.genesis),
@@ -118,7 +112,7 @@ impl Shared {
             signer: parts.signer,
             key: parts.key,
             network: parts.network,
-            committees,
+            committees: parts.committees,
             synced: AtomicU64::new(parts.state.synced_generation()),
             keys: KeyCache::new(&parts.state),
             state: parts.state,
@@ -128,7 +122,6 @@ impl Shared {
             batch_cache: BatchCache::default(),
             signatures: Arc::default(),
             heartbeats: Heartbeats::default(),
-            published: Arc::new(published),
             metrics: parts.metrics,
             submissions: Submissions::new(dropped("admission")),
             consensus: Mailbox::with_item_cost(ITEM_COST, dropped("consensus")),
@@ -148,7 +141,7 @@ impl Shared {
         }
     }
 
-    /// Creates a handle with new subscriptions and a new feed for the bus.
+    /// Creates a handle with new subscriptions.
     pub(crate) fn handle(&self) -> EngineHandle {
         let handle = EngineHandle::new(
             Arc::clone(&self.genesis),
@@ -163,7 +156,6 @@ impl Shared {
             snapshots_too_new: Arc::clone(&self.snapshots_too_new),
             signatures: self.signatures.clone(),
             heartbeats: self.heartbeats.clone(),
-            publishing: Publishing(Arc::downgrade(&self.published)),
             ..handle
         }
     }

@@ -220,7 +220,6 @@ fn repeated_outcome(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use cybermesh_executor::tree::TreeView as _;
     use cybermesh_fixtures::events::{anomaly, bundle, signed, signed_redrive};
@@ -238,7 +237,7 @@ mod tests {
 
     fn decide(node: &mut TestNode, items: &[Item]) {
         let batch = node.batch_of(1, 1, items.to_vec());
-        node.apply_first_with(&Arc::default(), &[batch]);
+        node.apply_first_with(&[batch]);
     }
 
     fn block_writing(node: &TestNode, writes: Writes) -> TestBlock {

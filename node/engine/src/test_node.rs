@@ -22,7 +22,6 @@ use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, Payload, Pa
 use tempfile::TempDir;
 
 use crate::apply::Applier;
-use crate::bus_feed::BusFeed;
 use crate::committees::Committees;
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg};
@@ -96,7 +95,6 @@ impl TestNode {
             state: state.reader().clone(),
             payload: Arc::new(payload),
             metrics: Metrics::new(&prometheus::Registry::new()).unwrap(),
-            has_bridge: true,
             certified: None,
             genesis,
         });
@@ -144,12 +142,12 @@ impl TestNode {
     }
 
     /// Runs the `apply` thread on an empty first block.
-    pub(crate) fn apply_first(&mut self, bus_feed: &Arc<BusFeed>) {
-        self.apply_first_with(bus_feed, &[]);
+    pub(crate) fn apply_first(&mut self) {
+        self.apply_first_with(&[]);
     }
 
     /// Runs the `apply` thread on a first block with these batches.
-    pub(crate) fn apply_first_with(&mut self, bus_feed: &Arc<BusFeed>, batches: &[Arc<Verified<Batch>>]) {
+    pub(crate) fn apply_first_with(&mut self, batches: &[Arc<Verified<Batch>>]) {
         let shared = &self.shared;
         let mut block = Arc::unwrap_or_clone(self.chain(1).remove(0));
         let named = batches.iter().map(|batch| {
@@ -163,7 +161,7 @@ impl TestNode {
         let (block, bytes) = (Arc::new(block.clone()), encode_canonical(&block));
         shared.payload.put(&[Payload::Block(block.header.height, block.header.id(), &bytes)]).unwrap();
         let store = self.state.take().unwrap();
-        let applier = Applier::new(Arc::clone(shared), store, Arc::clone(bus_feed));
+        let applier = Applier::new(Arc::clone(shared), store);
         shared.apply.send(ApplyMsg::Execute(Arc::clone(&block)));
         shared.apply.send(ApplyMsg::Commit(block.header.id()));
         std::thread::scope(|scope| {

@@ -55,11 +55,8 @@ impl InboundSink {
 
     fn on_message(&self, raw: RawMessage) {
         let shared = &self.0;
-        if raw.kind == Kind::RecordsResponse {
-            return shared.published.on_response(raw);
-        }
         // A node that is too old only answers requests. A heartbeat of an older epoch asks for the epoch change.
-        let requests = [Kind::SyncRequest, Kind::SnapshotRequest, Kind::RecordsRequest, Kind::Heartbeat];
+        let requests = [Kind::SyncRequest, Kind::SnapshotRequest, Kind::Heartbeat];
         if !requests.contains(&raw.kind) && shared.needed_protocol.get().is_some() {
             if let Some(id) = raw.gossip_id {
                 shared.network.report_validation(id, MessageAcceptance::Ignore);
@@ -70,7 +67,7 @@ impl InboundSink {
             return shared.offer_task(raw.from, WorkerTask::Verify(raw));
         }
         let from = shared.committees.key_of(raw.from);
-        if matches!(raw.kind, Kind::SnapshotRequest | Kind::RecordsRequest) {
+        if raw.kind == Kind::SnapshotRequest {
             // A request costs as much as its largest answer, so a peer can queue six requests.
             shared.snapshots.offer(from, Kind::SnapshotResponse.bytes_max(), raw);
             return;
@@ -120,7 +117,7 @@ fn decode_small(shared: &Shared, raw: &RawMessage) -> Result<Option<Input>, Refu
     let sender = |epoch| shared.committees.index_of(from, epoch);
     let current_sender = || sender(shared.committees.newest());
     let input = |message| codec::input(from, message, sender);
-    Ok(match decode_and_verify(raw.kind, &raw.bytes, &*shared.committees, &*shared.signatures) {
+    Ok(match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &*shared.signatures) {
         Inbound::Message(Message::Heartbeat(one)) => {
             let sender = sender(one.get().statement.epoch);
             shared.keep_heartbeat(one.get(), sender == Some(one.get().author));
@@ -187,10 +184,6 @@ pub(crate) fn run_snapshots(shared: &Shared) {
         pins.expire(shared.state.oldest(), Instant::now());
         shared.metrics.pins.set(i64::try_from(pins.heights().len()).unwrap_or(i64::MAX));
         match shared.snapshots.take(Some(Instant::now() + EXPIRE_PINS_EVERY)) {
-            Taken::Item(raw) if raw.kind == Kind::RecordsRequest => match decode_canonical(&raw.bytes) {
-                Ok(request) => serve::records(shared, raw.from, request),
-                Err(refusal) => drop(reject(shared, &raw, &refusal)),
-            },
             Taken::Item(raw) => match decode_canonical(&raw.bytes) {
                 Ok(request) => serve::snapshot_piece(shared, &mut pins, raw.from, request),
                 Err(refusal) => drop(reject(shared, &raw, &refusal)),
@@ -204,7 +197,7 @@ pub(crate) fn run_snapshots(shared: &Shared) {
 fn verify_large(shared: &Shared, raw: &RawMessage) {
     let from = raw.from;
     let bytes = raw.bytes.len();
-    match decode_and_verify(raw.kind, &raw.bytes, &*shared.committees, &*shared.signatures) {
+    match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &*shared.signatures) {
         Inbound::Batch(batch) => {
             shared.mempool.offer(shared.committees.key_of(from), bytes, MempoolMsg::Received(batch));
         }
@@ -246,7 +239,7 @@ fn check_batch(shared: &Shared, batch: Arc<Verified<Batch>>) {
 
 fn reload(shared: &Shared, id: BatchId) {
     let stored = shared.or_halt(shared.payload.batch(&id)).flatten();
-    match stored.map(|bytes| decode_and_verify(Kind::Batch, &bytes, &*shared.committees, &Fast)) {
+    match stored.map(|bytes| decode_and_verify(Kind::Batch, &bytes, &shared.committees, &Fast)) {
         Some(Inbound::Batch(batch)) => check_batch(shared, batch),
         _ => shared.mempool.send(BatchInput::CheckFailed(id).into()),
     }

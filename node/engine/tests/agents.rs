@@ -20,7 +20,7 @@ async fn decided(cluster: &Cluster, id: ItemId) {
     }
 }
 
-/// The consumer of Kafka submits in the same way, and goes on after a final outcome or a lasting refusal.
+/// A client goes on after a final outcome or a lasting refusal.
 #[test]
 fn admission_refuses_the_agent_events_that_a_block_would_refuse() {
     let cluster = Cluster::start();
@@ -40,7 +40,8 @@ fn admission_refuses_the_agent_events_that_a_block_would_refuse() {
             signed(&acknowledgement(genesis, agent.key_list().kid(), "acme/a", &statement, at_ms), &agent)
         };
         let submit = async |bytes| {
-            let admitted = cluster.node(0).handle().submit(Submitter::Bus, ItemKind::Event, bytes).await;
+            let admitted =
+                cluster.node(0).handle().submit(Submitter::Connection(0), ItemKind::Event, bytes).await;
             admitted.map_err(|refusal| refusal.code)
         };
         // The node now remembers that the key is unknown, and the enrolment must end that.

@@ -4,7 +4,7 @@
 //! | modules | content |
 //! |---|---|
 //! | [`run`], [`config`], [`home`] | the start of a node, its settings and its directory |
-//! | [`api`], [`bridge`], `chain` | gRPC and HTTP, the service for the bridge to Kafka, and the proven reads that both use |
+//! | [`api`], `chain` | gRPC and HTTP, and the proven reads that both use |
 //! | [`console`] | the pages for a browser, and the server of `cybermesh console` |
 //! | [`access`] | principals, and the rights of a request |
 //! | [`health`], [`admin`] | the node's checks and history, and the port for metrics and probes |
@@ -17,7 +17,6 @@ pub mod access;
 pub mod admin;
 pub mod api;
 pub mod audit;
-pub mod bridge;
 mod chain;
 pub mod config;
 pub mod console;

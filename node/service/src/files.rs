@@ -102,20 +102,41 @@ pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 /// Replaces a file atomically, and syncs it: after a crash, the file has either the old or the new content. An
 /// existing file keeps its permissions, and a new file gets `mode`. The caller keeps other writers out.
 pub fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+    let kept = fs::metadata(path).ok().as_ref().map(permissions_of);
+    replace_with(path, bytes, kept.as_ref().map_or(mode, fs::Permissions::mode), |file| {
+        give_to_sudo_user(file, path)?;
+        kept.map_or(Ok(()), |kept| file.set_permissions(kept))
+    })
+}
+
+/// Works like [`replace_with_mode`], but the new file has the owner and permissions of `old` before it gets its name.
+pub fn replace_keeping_owner(path: &Path, bytes: &[u8], old: &fs::Metadata) -> std::io::Result<()> {
+    replace_with(path, bytes, PRIVATE, |file| {
+        file.set_permissions(permissions_of(old))?;
+        std::os::unix::fs::fchown(file, Some(old.uid()), None)
+    })
+}
+
+/// A link to a set-user-ID program must not pass that bit on.
+fn permissions_of(file: &fs::Metadata) -> fs::Permissions {
+    fs::Permissions::from_mode(file.mode() & 0o777)
+}
+
+fn replace_with(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    prepare: impl FnOnce(&fs::File) -> std::io::Result<()>,
+) -> std::io::Result<()> {
     let temporary = path.with_added_extension("new");
     // A crash may have left the temporary file, with other permissions.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    // A link to a set-user-ID program must not pass that bit on.
-    let kept = fs::metadata(path).map(|file| fs::Permissions::from_mode(file.mode() & 0o777)).ok();
-    let mode = kept.as_ref().map_or(mode, fs::Permissions::mode);
+
     let mut file = fs::File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
-    give_to_sudo_user(&file, path)?;
-    if let Some(kept) = kept {
-        file.set_permissions(kept)?;
-    }
+    prepare(&file)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;

@@ -175,26 +175,6 @@ where
     }
 }
 
-/// Converts a line of an untrusted child process into a line of this log. The field `process` names the child, so
-/// the child cannot speak for its parent.
-pub fn relayed(format: LogFormat, process: &str, written: &[u8]) -> String {
-    let plain = || {
-        let text = shortened(&String::from_utf8_lossy(written));
-        Map::from_iter([("event".into(), "output".into()), ("text".into(), text.into())])
-    };
-    let given: Map<String, Value> = serde_json::from_slice(written).unwrap_or_else(|_| plain());
-    let level = given.get("level").and_then(Value::as_str).and_then(|word| word.parse().ok());
-    let part = shortened(&given.get("part").and_then(Value::as_str).unwrap_or(process));
-    let mut fields = Map::from_iter([("process".into(), process.into())]);
-    for (name, value) in given {
-        let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._".contains(&byte));
-        if is_word && !["time", "level", "part", "process"].contains(&name.as_str()) {
-            fields.insert(name, value);
-        }
-    }
-    line(format, level.unwrap_or(Level::WARN), &part, fields)
-}
-
 fn line(format: LogFormat, level: Level, part: &str, fields: Map<String, Value>) -> String {
     let time = utc_from_ms(now_ms());
     let level = level.as_str().to_ascii_lowercase();
@@ -365,19 +345,6 @@ mod tests {
             });
             assert!(line.contains("opened") && line.contains('7') && line.contains("[hidden]"), "{line}");
             assert!(!line.contains("hunter2") && !line.contains("104, 117"), "{line}");
-        }
-    }
-
-    #[test]
-    fn relayed_line_keeps_its_fields_and_cannot_pass_for_a_line_of_the_parent() {
-        let forged =
-            br#"{"time":"1999","level":"error","process":"node","event":"halted","a\nb":1,"offset":7}"#;
-        let line: Value = serde_json::from_str(&relayed(LogFormat::Json, "bridge", forged)).unwrap();
-        assert_eq!((&line["process"], &line["level"]), (&"bridge".into(), &"error".into()));
-        assert!(line["offset"] == 7 && line["time"] != "1999", "{line}");
-        for written in [&forged[..], b"\x1b[2J\xff\rerror halted"] {
-            let line = relayed(LogFormat::Text, "bridge", written);
-            assert!(line.contains("process=bridge") && !line.contains(char::is_control), "{line}");
         }
     }
 

@@ -128,7 +128,7 @@ struct Writer {
 
 impl Writer {
     fn connect(connection: &Connection, bundles: Vec<(Digest, ScheduledBundle)>) -> Result<Self, KafkaError> {
-        let mut config = connection.producer(None);
+        let mut config = connection.producer();
         config.set("linger.ms", LINGER_MS);
         // An idempotent client busy-waits for a slow broker. One request at a time keeps the order, too.
         config.set("enable.idempotence", "false").set("max.in.flight", "1");

@@ -9,15 +9,17 @@ use cybermesh_keys::{KeyRole, read_public_file};
 use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_server::home::{
-    AUTHORITY, Authority, CLIENT, CONFIG, Card, CardPlan, ClusterPlan, InstallPlan, KeyProtection, PUBLIC,
-    ProducerPlan, certify_card, combine_cards, install_chain, make_card, public_genesis,
+    AUTHORITY, Authority, CLIENT, CONFIG, Card, CardPlan, ClientPlan, ClusterPlan, InstallPlan,
+    KeyProtection, PUBLIC, ProducerPlan, certify_card, combine_cards, install_chain, make_card,
+    public_genesis,
 };
 use cybermesh_service::{Failure, SetupError};
 
-use super::init::{ChainArgs, NETWORK, brokers, endpoint, pairs};
+use super::init::{ChainArgs, NETWORK, check_brokers, endpoint, pairs};
 use super::nodes::{parse_genesis, read_endpoints, write_client_folder};
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
+use crate::local::BRIDGE_ROLE;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -75,7 +77,7 @@ pub(super) struct Combine {
     /// Public keys (.pub) of a producer that signs rules for any tenant, and verdicts on findings of --tenant.
     #[arg(long, value_name = "FILE")]
     operator: Option<PathBuf>,
-    /// Make this subfolder the folder of a client with the role `bridge`, for a bridge that runs apart (repeatable).
+    /// Make this subfolder the folder of a client with the role `bridge` (repeatable).
     #[arg(long, value_name = "NAME")]
     bridge: Vec<String>,
     /// Address of a Kafka broker, for endpoints.json (repeatable).
@@ -160,7 +162,7 @@ fn create(Create { name, host, port, network, home, protection }: &Create) -> Re
 
 fn combine(arguments: &Combine) -> Result<Answer, Failure> {
     let Combine { dir, chain, .. } = arguments;
-    brokers(&arguments.broker)?;
+    check_brokers(&arguments.broker)?;
     let plan = chain.plan(0)?;
     let cards = arguments.cards.iter().map(|file| Card::read(file, &plan.network));
     let cards = cards.collect::<Result<Vec<_>, _>>()?;
@@ -178,7 +180,8 @@ fn combine(arguments: &Combine) -> Result<Answer, Failure> {
             .push((public_keys(file, KeyRole::Producer, &mut files)?, ProducerPlan::operator(&chain.tenant)));
     }
     let administrators_protection = arguments.protection.read()?;
-    let plan = ClusterPlan { administrators_protection, bridges: arguments.bridge.clone(), ..plan };
+    let clients = arguments.bridge.iter().map(|name| ClientPlan::new(name, BRIDGE_ROLE)).collect();
+    let plan = ClusterPlan { administrators_protection, clients, ..plan };
     let trusted = combine_cards(dir, plan, &cards, administrators, producers)?;
     let genesis = trusted.chain();
     let nodes = cards.iter().map(|card| endpoint(&card.node)).collect();

@@ -22,8 +22,8 @@ use cybermesh_client::{Endpoints, OwnProducer};
 use cybermesh_proto::Digest;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_server::home::{
-    CLIENT_TOKEN, Cluster, ClusterPlan, FirstClient, KeyProtection, NodePlan, OPERATOR_KEY, ProducerPlan,
-    write_cluster,
+    CLIENT_TOKEN, ClientPlan, Cluster, ClusterPlan, FirstClient, KeyProtection, NodePlan, OPERATOR_KEY,
+    ProducerPlan, write_cluster,
 };
 use cybermesh_service::{Failure, files};
 
@@ -32,15 +32,11 @@ use super::first_changes::{self, ALL_PRESETS, add_policies};
 use super::init::{endpoint, write_endpoints};
 use super::nodes::{copy_file, read_endpoints, read_token, write_client_folder};
 use super::output::Answer;
-use crate::local::{DETECTOR, SENSOR, SENSOR_KEY};
+use crate::local::{DETECTOR, SENSOR, SENSOR_KEY, bridge_clients};
 use crate::presets::SENSOR_GROUPS;
 
 /// The names of the nodes, which are also their host names and their volumes.
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
-/// The names of the bridges, their volumes and their certificates.
-const BRIDGES: [&str; 4] = ["bridge-1", "bridge-2", "bridge-3", "bridge-4"];
-/// The other services that call the nodes, with their roles.
-const SERVICES: [(&str, &str); 2] = [(GATEWAY, "producer"), ("forward", "auditor")];
 const GATEWAY: &str = "gateway";
 /// The producer with whose key the service `gateway` signs.
 const JSON_GATEWAY: &str = "json-gateway";
@@ -99,12 +95,19 @@ pub(super) fn init(Volumes { folder }: &Volumes) -> Result<Answer, Failure> {
     Ok(answer.field("genesis", cluster.genesis.chain().to_string()))
 }
 
+/// Returns the services that call the nodes. Their names are also those of their volumes and certificates.
+fn clients() -> Vec<ClientPlan> {
+    let mut clients = bridge_clients(NODES.len());
+    clients.extend([ClientPlan::new(GATEWAY, "producer"), ClientPlan::new("forward", "auditor")]);
+    clients
+}
+
 /// Completes the folders of the services. Only the gateway has a producer's key, which no other volume keeps.
 fn write_services(folder: &Path, cluster: &Cluster) -> Result<(), Failure> {
     let key = PathBuf::from(format!("producers/{JSON_GATEWAY}.key"));
     copy_file(&folder.join(&key), &folder.join(GATEWAY).join(&key))?;
     fs::remove_file(folder.join(&key)).map_err(|error| Failure::file(&key, &error))?;
-    for (name, _) in plan().clients() {
+    for ClientPlan { name, .. } in clients() {
         let producer = (name == GATEWAY).then(|| OwnProducer { tenant: TENANT.into(), key: key.clone() });
         write_client_folder(
             &folder.join(name),
@@ -140,11 +143,8 @@ fn contents(folder: &Path) -> io::Result<Vec<PathBuf>> {
         let entry = entry?;
         let name = entry.file_name();
         if name == GRAFANA
-            || NODES
-                .iter()
-                .chain(&BRIDGES)
-                .chain(&SERVICES.map(|(name, _)| name))
-                .any(|volume| name == *volume)
+            || NODES.iter().any(|node| name == *node)
+            || clients().iter().any(|client| name == client.name.as_str())
         {
             for inner in fs::read_dir(entry.path())? {
                 paths.push(inner?.path());
@@ -205,8 +205,7 @@ fn plan() -> ClusterPlan {
         producers: [DETECTOR, SENSOR, JSON_GATEWAY].map(producer).into(),
         operator_tenant: Some(TENANT.to_owned()),
         partitions: 4,
-        bridges: BRIDGES.map(str::to_owned).into(),
-        services: SERVICES.into(),
+        clients: clients(),
         first_client: FirstClient::Token,
         settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
         ..ClusterPlan::local(0, FIRST_PORT)

@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::{Args, Subcommand};
 use cybermesh_keys::Signer as _;
 use cybermesh_server::config::{Config, KEYS, Origin};
-use cybermesh_server::home::{Home, redacted};
+use cybermesh_server::home::Home;
 use cybermesh_service::Failure;
 use serde_json::{Map, Value, json};
 
@@ -70,8 +70,7 @@ pub(super) fn show(home: &Path, flags: &[(String, String)]) -> Result<Answer, Fa
     let config = Config::load(&home.join("config.toml"), flags)?;
     let mut answer = Answer::new(format!("settings of {}", home.display()));
     for key in KEYS {
-        let value =
-            if key.name == "kafka.client" { redacted(&config.kafka.client) } else { config.text(key) };
+        let value = config.text(key);
         let origin = match config.origin(key.name) {
             Origin::Default => "default".to_owned(),
             Origin::File => "config.toml".to_owned(),

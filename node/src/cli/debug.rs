@@ -1,4 +1,4 @@
-//! `cybermesh debug`: collects a node's diagnostics in one file for a support request, and resets its bridge.
+//! `cybermesh debug`: collects a node's diagnostics in one file for a support request.
 //!
 //! The report contains no keys, passphrases or events, only the paths of secret files. The report does
 //! contain names and addresses, so review it before you share it.
@@ -6,9 +6,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use cybermesh_server::bridge::reset_positions;
 use cybermesh_server::config::Config;
-use cybermesh_server::home::Home;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Failure, files};
 use serde_json::{Value, json};
@@ -21,8 +19,6 @@ use super::{config, doctor, health};
 pub(super) enum Command {
     /// Write the settings, checks, status and metrics of a node to one file, without secrets.
     Report(Report),
-    /// Make the bridge of a stopped node forget its positions, after a broker or the bridge has lied.
-    ResetPositions(ResetPositions),
 }
 
 #[derive(Args)]
@@ -34,26 +30,7 @@ pub(super) struct Report {
     out: PathBuf,
 }
 
-#[derive(Args)]
-pub(super) struct ResetPositions {
-    #[command(flatten)]
-    home: NodeHome,
-    /// The bridge checks the records of this many hours against Kafka, and writes the missing ones.
-    #[arg(long)]
-    hours: u32,
-}
-
-pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
-    match command {
-        Command::Report(arguments) => report(arguments),
-        Command::ResetPositions(ResetPositions { home, hours }) => {
-            reset_positions(&Home::open(home.folder()?, &[])?, *hours)?;
-            Ok(Answer::new("reset the positions of the bridge").field("next", "start the node"))
-        }
-    }
-}
-
-fn report(Report { home, out }: &Report) -> Result<Answer, Failure> {
+pub(super) fn run(Command::Report(Report { home, out }): &Command) -> Result<Answer, Failure> {
     let home = home.folder()?;
     // The report is useful even if the settings do not load: the checks then report the reason.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);

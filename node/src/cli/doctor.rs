@@ -9,14 +9,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_server::health::checks;
 use cybermesh_server::health::checks::{Check, SETTINGS, Severity};
 use cybermesh_server::health::home::HomeChecks;
 use cybermesh_server::home::Home;
 use cybermesh_service::{Exit, Failure};
 use serde::Deserialize;
 
-use super::bridge;
 use super::node_home::NodeHome;
 use super::output::{Answer, plural};
 
@@ -51,23 +49,10 @@ pub(super) fn examine(folder: &Path) -> Answer {
 }
 
 fn run_checks(home: &Home) -> Vec<Check> {
-    let mut results = match crate::admin::get(home.config.admin.listen, "/v1/health") {
+    match crate::admin::get(home.config.admin.listen, "/v1/health") {
         Ok(body) => parse(&body),
         Err(_) => check_stopped(home),
-    };
-    // The admin port does not repeat a broker's text, so the command asks the brokers for the cause of a failure.
-    match results.iter_mut().find(|result| result.name == "bus") {
-        None => results.extend(check_bus(home)),
-        Some(bus) if bus.state == Severity::Ok => {}
-        // Brokers that answer do not mend a bridge that is down, so the node's verdict stays.
-        Some(bus) => {
-            if let Some(probe) = check_bus(home).filter(|probe| probe.seen != bus.seen) {
-                bus.seen = format!("{}; {}", bus.seen, probe.seen);
-            }
-            bus.command = Some(SETTINGS.into());
-        }
     }
-    results
 }
 
 fn parse(body: &str) -> Vec<Check> {
@@ -122,16 +107,6 @@ fn check_peer(name: &str, address: &str) -> Check {
             Check::warning(&check, format!("{address}: {error}"), remedy, SETTINGS)
         }
     }
-}
-
-fn check_bus(home: &Home) -> Option<Check> {
-    let settings = home.child_settings().ok()??;
-    let result = bridge::probe(&settings)
-        .unwrap_or_else(|error| Err(format!("the confined probe of the brokers gave no answer: {error}")));
-    Some(match result {
-        Ok(is_embedded) => checks::broker(is_embedded),
-        Err(error) => Check::warning("bus", error, "check kafka.brokers and the credentials", SETTINGS),
-    })
 }
 
 fn answer(results: &[Check]) -> Answer {

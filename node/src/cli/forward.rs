@@ -1,23 +1,27 @@
 //! `cybermesh forward`: delivers verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
 
+use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::{Args, Subcommand};
-use cybermesh_client::HeightSource;
+use cybermesh_client::{Detail, HeightSource, Nodes, PATIENCE};
 use cybermesh_forward::setup::OpenKeys;
+use cybermesh_forward::sinks::control::{CONTROL, ControlSink, position_in};
 use cybermesh_forward::{
-    Forwarder, RecordId, ResendError, Routed, SinkFiles, Timing, resend_record, retry_dead_letters, setup,
-    skip_records,
+    Forwarder, RecordId, ResendError, Routed, SinkFiles, Timing, resend_record, setup, skip_records,
 };
+use cybermesh_ingest::kafka::Committed;
 use cybermesh_keys::{KeySet, ReaderKeys};
+use cybermesh_proto::Height;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Exit, Failure, files};
 use serde_json::{Map, Value, json};
 
 use super::decrypt::open_reader;
-use super::nodes::NodeArgs;
+use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::{Answer, LogArgs, plural};
 use super::passphrase::PassphraseFile;
 
@@ -56,8 +60,6 @@ enum Command {
     /// Example: `curl -sN "$NODE/v1/records/stream?topic=control.policy.v1" | grep -m1 ^data: |
     /// cybermesh forward check --config forward.toml -`.
     Check(Check),
-    /// Send the dead letters of a sink again. The forwarder may keep running.
-    Retry(Retry),
     /// Store records that block a sink as dead letters, so that the sink continues. The forwarder may keep running.
     Skip(Skip),
     /// Read records from the nodes, and send them to a sink again. The envelope qsl gets a new signature.
@@ -71,20 +73,6 @@ struct Check {
     /// Configuration file with the sinks.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    #[command(flatten)]
-    passphrase: PassphraseFile,
-}
-
-#[derive(Args)]
-struct Retry {
-    /// Name of the sink.
-    name: String,
-    /// Configuration file with the sinks.
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
-    /// The forwarder's folder for positions and dead letters.
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
     #[command(flatten)]
     passphrase: PassphraseFile,
 }
@@ -106,18 +94,26 @@ struct Skip {
 
 #[derive(Args)]
 struct Resend {
-    /// Name of the sink.
+    /// Name of the sink. Without --config, `control` fills recreated topics of control.*, and writes all epoch changes.
     name: String,
     /// IDs of the records, such as 120-3. A qsl message has its ID in `detail.id`.
-    #[arg(required = true, value_name = "ID")]
+    #[arg(value_name = "ID", requires = "config")]
     ids: Vec<RecordId>,
     /// Configuration file with the sinks.
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    #[arg(long, value_name = "FILE", requires = "ids")]
+    config: Option<PathBuf>,
+    /// For `control`: the first height. The default is the oldest kept one.
+    #[arg(long, value_name = "HEIGHT", conflicts_with = "config")]
+    from: Option<u64>,
+    /// For `control`: write only this topic (repeatable).
+    #[arg(long, conflicts_with = "config")]
+    topic: Vec<String>,
     #[command(flatten)]
     passphrase: PassphraseFile,
     #[command(flatten)]
     nodes: NodeArgs,
+    #[command(flatten)]
+    brokers: BrokerArgs,
 }
 
 impl OpenKeys for PassphraseFile {
@@ -133,7 +129,6 @@ impl OpenKeys for PassphraseFile {
 pub(super) fn run(forward: &Forward) -> Result<Answer, Failure> {
     match (&forward.command, &forward.config, &forward.data) {
         (Some(Command::Check(arguments)), ..) => check(arguments),
-        (Some(Command::Retry(arguments)), ..) => retry(arguments),
         (Some(Command::Skip(arguments)), ..) => skip(arguments),
         (Some(Command::Resend(arguments)), ..) => resend(arguments),
         (None, Some(config), Some(data)) => serve(forward, config, data),
@@ -225,7 +220,53 @@ fn skip(Skip { name, ids, config, data }: &Skip) -> Result<Answer, Failure> {
     Ok(answer.field("dead letters", files.path("dead").display().to_string()))
 }
 
-fn resend(Resend { name, ids, config, passphrase, nodes }: &Resend) -> Result<Answer, Failure> {
+fn resend_control(Resend { name, from, topic, nodes, brokers, .. }: &Resend) -> Result<Answer, Failure> {
+    if name != CONTROL {
+        return Err(Failure::usage(
+            format!("the sink {name} needs --config and IDs"),
+            "see `forward resend --help`",
+        ));
+    }
+    let cluster = nodes.find()?.beginning_at(None);
+    let connection = brokers.find(&cluster)?;
+
+    let [first, last] = block_on(async {
+        let known = cybermesh_bridge::outbound_topics(cluster.client().await?.light_client().genesis());
+        let known = Vec::from_iter(known.into_iter().map(|spec| spec.name));
+        if let Some(unknown) = topic.iter().find(|name| !known.contains(name)) {
+            let remedy = format!("use one of: {}", known.join(", "));
+            return Err(Failure::usage(format!("the chain has no topic {unknown}"), remedy));
+        }
+
+        let nodes = Arc::new(Nodes::new(cluster, PATIENCE));
+        let sink = ControlSink::new(connection, nodes, Committed::default(), show_progress);
+        Box::pin(sink.resend(from.map(Height::new), topic.clone())).await.map_err(|error| {
+            Failure::unhealthy(
+                error.to_string(),
+                "remove the cause and run the command again; repeats do no harm",
+            )
+        })
+    })?;
+
+    let answer =
+        Answer::new(format!("Kafka has the records of the heights {first} to {last}, and all epoch changes"));
+    Ok(answer.json_field("first", first.get()).json_field("last", last.get()))
+}
+
+#[allow(clippy::print_stderr, reason = "a terminal shows the progress")]
+fn show_progress(place: &Committed) {
+    if let Some(position) = position_in(place)
+        && std::io::stderr().is_terminal()
+    {
+        eprint!("height {}\r", position.height);
+    }
+}
+
+fn resend(arguments: &Resend) -> Result<Answer, Failure> {
+    let Resend { name, ids, config: Some(config), passphrase, nodes, .. } = arguments else {
+        return resend_control(arguments);
+    };
+
     let sinks = setup::settings(config)?;
     let settings = setup::find(&sinks, name)?;
     let route = setup::route(settings, passphrase)?.0.ok_or_else(|| is_archive(name))?;
@@ -233,7 +274,7 @@ fn resend(Resend { name, ids, config, passphrase, nodes }: &Resend) -> Result<An
     let mut sink = setup::sink(settings, &SinkFiles::new(Path::new("."), name), passphrase)?;
     let cluster = nodes.find()?;
     block_on(async {
-        let mut source = HeightSource::new(name, cluster.channels, cluster.nodes, cluster.chain, false);
+        let mut source = HeightSource::new(name, &cluster.beginning_at(None), Detail::Records);
         for (delivered, id) in ids.iter().enumerate() {
             let sent = Box::pin(resend_record(*id, &mut source, &route, &mut sink, Timing::RECORDS)).await;
             sent.map_err(|error| {
@@ -254,30 +295,4 @@ fn resend(Resend { name, ids, config, passphrase, nodes }: &Resend) -> Result<An
         Ok(())
     })?;
     Ok(Answer::new(format!("records delivered: {}", ids.len())).json_field("delivered", ids.len()))
-}
-
-fn retry(arguments: &Retry) -> Result<Answer, Failure> {
-    let sinks = setup::settings(&arguments.config)?;
-    let settings = setup::find(&sinks, &arguments.name)?;
-    let route = setup::route(settings, &arguments.passphrase)?.0.ok_or_else(|| is_archive(&settings.name))?;
-    let files = existing_files(&arguments.data, &settings.name)?;
-    let mut sink = setup::sink(settings, &files, &arguments.passphrase)?;
-    let _lock = files.try_lock("retry.lock").map_err(|error| {
-        Failure::lock(&files.path("retry.lock"), &error, "wait until the other retry ends")
-    })?;
-    let retried = block_on(async {
-        retry_dead_letters(&files, &route, &mut sink, Timing::RECORDS).await.map_err(|what| Failure {
-            exit: Exit::Unhealthy,
-            what,
-            because: None,
-            remedy: Some("remove the cause and run the command again; no dead letter is lost".into()),
-        })
-    })?;
-    let answer = Answer::new(format!("records delivered: {}", retried.delivered))
-        .json_field("delivered", retried.delivered)
-        .field_as("kept", retried.kept.to_string(), retried.kept);
-    if retried.kept == 0 {
-        return Ok(answer);
-    }
-    Ok(answer.field("reasons", files.path("dead").display().to_string()).with_exit(Exit::Error))
 }

@@ -63,18 +63,7 @@ pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
             .field("but", format!("the changes in {FIRST_CHANGES}/ are not decided yet"))
             .with_exit(Exit::Unhealthy));
     }
-    // A node decides without Kafka, so a problem of its bus is no reason to restart it.
-    Ok(match bus_problem(listen) {
-        Some(problem) => answer.field("bus", problem),
-        None => answer,
-    })
-}
-
-fn bus_problem(listen: SocketAddr) -> Option<String> {
-    let body: Value = serde_json::from_str(&get(listen, "/v1/health").ok()?).ok()?;
-    let bus =
-        body["checks"].as_array()?.iter().find(|check| check["check"] == "bus" && check["state"] != "ok")?;
-    Some(bus["seen"].as_str()?.to_owned())
+    Ok(answer)
 }
 
 /// Fetches and parses `/readyz`.

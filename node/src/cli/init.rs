@@ -16,10 +16,10 @@ use cybermesh_server::home::{
 use cybermesh_service::{Failure, files};
 
 use super::first_changes::{self, add_policies};
-use super::nodes::{parse_genesis, read_endpoints};
+use super::nodes::{parse_genesis, read_endpoints, write_client_folder};
 use super::output::Answer;
 use super::passphrase::{PassphraseFile, new_protection};
-use crate::local::first_producer;
+use crate::local::{bridge_clients, first_producer};
 
 /// The default name of a network.
 pub(super) const NETWORK: &str = "cybermesh";
@@ -55,12 +55,8 @@ pub(super) struct Init {
     /// (repeatable).
     #[arg(long, value_name = "NAME|FILE", conflicts_with = "join")]
     policy: Vec<String>,
-    /// Message bus for inbound events and outbound records, in addition to the API. The default is `kafka` with
-    /// --broker, and otherwise `none`. The setting kafka.brokers adds Kafka later.
-    #[arg(long, value_enum)]
-    bus: Option<BusArg>,
-    /// Address of a Kafka broker (repeatable). With this option, each new node runs a bridge to Kafka.
-    #[arg(long, value_name = "HOST:PORT")]
+    /// Address of a Kafka broker (repeatable). With this option, the command also makes a bridge's folder for each node.
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "join")]
     broker: Vec<String>,
     /// Join the existing chain that has this genesis file.
     #[arg(long, value_name = "GENESIS", requires_all = ["genesis", "peer"])]
@@ -146,14 +142,6 @@ impl ChainArgs {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum BusArg {
-    /// No bus; events arrive only through the API.
-    None,
-    /// Apache Kafka.
-    Kafka,
-}
-
 #[derive(Clone, Copy, ValueEnum)]
 enum SchemeArg {
     /// Ed25519 AND ML-DSA-65; up to 31 validators.
@@ -163,10 +151,7 @@ enum SchemeArg {
 }
 
 pub(super) fn run(init: &Init) -> Result<Answer, Failure> {
-    if init.bus.is_some_and(|bus| (bus == BusArg::Kafka) == init.broker.is_empty()) {
-        let remedy = "pass --broker with --bus kafka, and no --broker with --bus none";
-        return Err(Failure::usage("--bus and --broker contradict each other", remedy));
-    }
+    check_brokers(&init.broker)?;
     let protection =
         if init.open_keys { KeyProtection::Unencrypted } else { init.passphrase.protection()? };
     match &init.join {
@@ -200,7 +185,7 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
         administrators_protection: administrators_protection(init, &protection)?,
         protection,
         first_client: if init.host.is_empty() { FirstClient::Token } else { FirstClient::Certificate },
-        settings: brokers(&init.broker)?,
+        clients: if init.broker.is_empty() { Vec::new() } else { bridge_clients(init.nodes.into()) },
         ..init.chain.plan(init.administrators)?
     };
     let has_keys = init.operator || !init.producer.is_empty();
@@ -208,6 +193,10 @@ fn create(init: &Init, protection: KeyProtection) -> Result<Answer, Failure> {
     let cluster = make_cluster(&init.dir, &plan)?;
     first_changes::write(&cluster, &plan.administrators_protection, policies)?;
     write_endpoints(&init.dir, &cluster, &init.broker)?;
+    let endpoints = Endpoints { producer: None, ..read_endpoints(&init.dir)? };
+    for bridge in &plan.clients {
+        write_client_folder(&init.dir.join(&bridge.name), &endpoints, &cluster.genesis)?;
+    }
     let answer = answer(&init.dir, &cluster, &plan);
     if init.policy.is_empty() {
         return Ok(answer);
@@ -318,6 +307,13 @@ fn answer(folder: &Path, cluster: &Cluster, plan: &ClusterPlan) -> Answer {
             ),
         ),
     };
+    let answer = match plan.clients.first() {
+        Some(bridge) => {
+            let home = folder.join(&bridge.name);
+            answer.field("bridges", format!("CYBERMESH_HOME={} cybermesh bridge, and so on", home.display()))
+        }
+        None => answer,
+    };
     let first = homes.first().cloned().unwrap_or_default();
     let typed = matches!(plan.protection, KeyProtection::Passphrase { file: None, command: None, .. });
     let passphrase = if typed { " --set keys.passphrase_file=FILE" } else { "" };
@@ -340,7 +336,7 @@ fn join(init: &Init, genesis: &Path, protection: &KeyProtection) -> Result<Answe
             None => local,
         },
         peers: pairs(&init.peer, "--peer", "name=host:port")?,
-        settings: brokers(&init.broker)?,
+        settings: Vec::new(),
     };
     let endpoints = init.add_to.as_deref().map(|folder| endpoints_with(folder, &plan)).transpose()?;
     let (validator, public) = make_joining(&init.dir, &plan, protection)?;
@@ -357,18 +353,14 @@ fn join(init: &Init, genesis: &Path, protection: &KeyProtection) -> Result<Answe
         .field("public keys", public.display().to_string())
         .field("network key", validator.libp2p.to_string())
         .field("clients", clients)
-        .field("Kafka", if init.broker.is_empty() { "no bridge; kafka.brokers adds one" } else { "a bridge" })
         .field("next", format!("the administrators add the validator: {propose} …")))
 }
 
-pub(super) fn brokers(brokers: &[String]) -> Result<Vec<(String, String)>, Failure> {
+pub(super) fn check_brokers(brokers: &[String]) -> Result<(), Failure> {
     if let Some(wrong) = brokers.iter().find(|broker| Host::parse(broker).is_none()) {
         return Err(Failure::usage(format!("invalid --broker {wrong}"), "write --broker host:port"));
     }
-    if brokers.is_empty() {
-        return Ok(Vec::new());
-    }
-    Ok(vec![("kafka.brokers".to_owned(), brokers.join(","))])
+    Ok(())
 }
 
 pub(super) fn pairs(texts: &[String], flag: &str, form: &str) -> Result<Vec<(String, String)>, Failure> {

@@ -133,7 +133,7 @@ enum Command {
     /// List, export and verify the audit logs of the chain and of the nodes.
     #[command(subcommand)]
     Audit(audit::Command),
-    /// Collect diagnostics for a support request, and reset a bridge.
+    /// Collect diagnostics for a support request.
     #[command(subcommand)]
     Debug(debug::Command),
     /// Show the settings of a node, and validate its home.
@@ -196,10 +196,9 @@ enum Command {
     /// Save the records of `control.*` to files.
     #[command(subcommand)]
     Records(records::Command),
-    /// Connect one node with Kafka, from another process, user or machine.
+    /// Submit the events on Kafka to the cluster, and write its records to Kafka.
     ///
-    /// The node needs the setting kafka.bridge_apart, and the credential needs the role `bridge`. A node with
-    /// kafka.brokers runs this command by itself, as a confined child.
+    /// The credential needs the role `bridge`. Run two or more bridges: they share the work through consumer groups.
     Bridge(Box<bridge::Bridge>),
     /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
     Forward(Box<forward::Forward>),

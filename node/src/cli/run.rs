@@ -1,29 +1,35 @@
 //! `cybermesh start` and `cybermesh dev`: runs a node or a local cluster until a shutdown signal arrives.
 
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use cybermesh_ingest::kafka::{EmbeddedBroker, KafkaError};
 use cybermesh_proto::Code;
 use cybermesh_server::run::{ExitReason, start};
-use cybermesh_service::process::{runtime, shutdown_signal};
+use cybermesh_service::process::{blocking, runtime, shutdown_signal};
 use cybermesh_service::{Failure, SetupError};
 use tokio::time::interval;
 
 use super::first_changes::{ALL_PRESETS, named_policies};
-use super::init::BusArg;
 use super::node_home::NodeHome;
 use super::output::Answer;
 use super::{agent, demo_data};
 use crate::local::demo::demo;
-use crate::local::{AGENT_HOME, AGENT_TICKET, LocalCluster, demo_host, pointer, private_tempdir};
+use crate::local::{
+    AGENT_HOME, AGENT_TICKET, LocalBridge, LocalCluster, demo_host, pointer, private_tempdir,
+};
 use crate::produce::SignatureMode;
 
 /// Time to wait for new nodes to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// A rebalance takes the embedded broker at least 3 s, so a look at the bridges each second sees it in time.
+const GROUPS_INTERVAL: Duration = Duration::from_secs(1);
+/// A lead of 150 ms suffices for a member on a busy machine.
+const FORMING_DELAY: Duration = Duration::from_millis(150);
 /// Interval between checks of the node processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -41,9 +47,6 @@ pub(super) struct Start {
     /// Exit when standard input closes, so that the node does not outlive its parent process.
     #[arg(long, hide = true)]
     with_parent: bool,
-    /// Accept the embedded broker of the parent `cybermesh dev` process.
-    #[arg(long, hide = true, requires = "with_parent")]
-    embedded_broker: bool,
 }
 
 /// Run a development cluster on this machine until Ctrl-C.
@@ -59,7 +62,8 @@ pub(super) struct Dev {
     /// Preferred first port. If the ports are in use, the cluster moves to higher ports.
     #[arg(long, default_value_t = 7400)]
     port: u16,
-    /// Message bus for inbound events and outbound records. The value `kafka` starts an embedded test broker.
+    /// Message bus for inbound events and outbound records. The value `kafka` starts an embedded test broker,
+    /// and a bridge beside each node.
     #[arg(long, value_enum, default_value_t = BusArg::Kafka)]
     bus: BusArg,
     /// Signatures that the producers must provide.
@@ -74,6 +78,14 @@ pub(super) struct Dev {
     /// Play the demo's host inside its network namespace, with the sockets in this folder.
     #[arg(long, hide = true)]
     demo_host: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum BusArg {
+    /// No bus; events arrive only through the API.
+    None,
+    /// Apache Kafka.
+    Kafka,
 }
 
 /// Runs `cybermesh start`.
@@ -92,8 +104,8 @@ pub(super) fn node(arguments: &Start) -> Result<Answer, Failure> {
     let ended = runtime.block_on(async {
         // The handler must exist before the ports open, or an early SIGTERM would kill the process.
         let shutdown = shutdown_signal(with_parent);
-        let Start { home, embedded_broker, skip_replay_check, .. } = arguments;
-        let running = start(home.folder()?, &flags, *embedded_broker, *skip_replay_check).await?;
+        let Start { home, skip_replay_check, .. } = arguments;
+        let running = start(home.folder()?, &flags, *skip_replay_check).await?;
         Ok::<_, Failure>(running.run_until(shutdown).await)
     });
     // The thread that reads standard input cannot be interrupted, so the runtime must not wait for it.
@@ -145,15 +157,17 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
         let remedy = "choose a new folder, or use `cybermesh init` for a cluster that can be restarted";
         return Err(Failure::usage(what, remedy));
     }
-    // The broker must outlive the nodes.
+    // The broker must outlive the bridges.
     let broker = broker(arguments)?;
     runtime()?.block_on(async {
         let Dev { nodes, port, signatures, .. } = *arguments;
         let mut cluster = LocalCluster::detectors(&folder, nodes, port, signatures, broker.as_ref())?;
+        let bridges = cluster.bridges.iter().map(|bridge| bridge.metrics).collect();
         // A signal at any point stops the nodes and removes the temporary folder.
         tokio::select! {
             shown = show(&mut cluster, arguments) => shown,
             () = shutdown_signal(false) => Ok(()),
+            Err(failure) = help_groups(broker.as_ref(), bridges) => Err(failure),
         }
     })?;
     Ok(Answer::empty())
@@ -171,12 +185,35 @@ fn broker(arguments: &Dev) -> Result<Option<EmbeddedBroker>, Failure> {
     Ok(Some(started.map_err(refused)?))
 }
 
+/// Slows the embedded broker while the bridges form their groups.
+///
+/// That broker refuses a member that asks for its partitions after the group's leader has, and then repeats the whole
+/// rebalance. The leader needs one more answer than the others, so a delay lets it come last.
+async fn help_groups(broker: Option<&EmbeddedBroker>, bridges: Vec<SocketAddr>) -> Result<(), Failure> {
+    let Some(broker) = broker else { return Ok(()) };
+    let is_joining = |bridge| {
+        crate::admin::get(bridge, "/metrics").is_ok_and(|page| page.contains("\ncybermesh_bridge_ready 0"))
+    };
+    let mut ticks = tokio::time::interval(GROUPS_INTERVAL);
+
+    loop {
+        ticks.tick().await;
+        let bridges = bridges.clone();
+        let is_forming = blocking(move || bridges.into_iter().any(is_joining)).await?;
+        broker.delay_answers(if is_forming { FORMING_DELAY } else { Duration::ZERO })?;
+    }
+}
+
 /// Starts the cluster, prints its addresses, runs the demo if requested, and supervises the nodes unless
 /// `--exit` is set.
 async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure> {
     let begin = Instant::now();
     cluster.start_all()?;
     ready(cluster).await?;
+    // The command does not wait for the bridges, because the broker keeps the records until their groups have formed.
+    if cluster.broker().is_some() {
+        cluster.start_bridges()?;
+    }
     println!("{} validators are ready after {} ms", cluster.nodes.len(), begin.elapsed().as_millis());
     println!("  version  {}", cybermesh_service::process::VERSION);
     println!("  genesis  {}\n  folder   {}\n", cluster.chain, cluster.folder.display());
@@ -188,12 +225,7 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure
             node.plan.name, node.plan.grpc, node.plan.http, node.plan.admin
         );
     }
-    if let Some(broker) = cluster.broker() {
-        println!("\n  Kafka    {broker}, an embedded test broker that loses all records on exit");
-        println!(
-            "           for librdkafka clients such as kcat, and the Go kit; Java clients need `make up-local`"
-        );
-    }
+    print_bus(cluster);
     println!("\n  console  {}", console_url(cluster));
     agent::prepare(cluster).await?;
     println!(
@@ -228,6 +260,19 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure
         demo_data::print_questions();
     }
     Ok(supervise(cluster).await?)
+}
+
+/// Prints the addresses of the embedded broker and of the bridges.
+fn print_bus(cluster: &LocalCluster) {
+    let Some(broker) = cluster.broker() else { return };
+    println!("\n  Kafka    {broker}, an embedded test broker that loses all records on exit");
+    println!(
+        "           for librdkafka clients such as kcat, and the Go kit; Java clients need `make up-local`"
+    );
+    for (index, bridge) in cluster.bridges.iter().enumerate() {
+        let pid = bridge.pid().map(|pid| pid.to_string()).unwrap_or_default();
+        println!("  bridge-{} {pid:>8}  http://{}/metrics", index + 1, bridge.metrics);
+    }
 }
 
 /// Returns the address of the first node's console. The page pins the genesis hash of the fragment.
@@ -294,7 +339,7 @@ async fn ready(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     }
 }
 
-/// Restarts every node that exits. The function returns only on an error.
+/// Restarts every node and every bridge that exits. The function returns only on an error.
 async fn supervise(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     let mut ticker = interval(POLL_INTERVAL);
     loop {
@@ -302,6 +347,12 @@ async fn supervise(cluster: &mut LocalCluster) -> Result<(), SetupError> {
         if let Some((index, status)) = cluster.take_exited() {
             println!("node {} exited ({status}); restarting it", index + 1);
             cluster.start(index)?;
+        }
+        for index in 0..cluster.bridges.len() {
+            if let Some(status) = cluster.bridges.get_mut(index).and_then(LocalBridge::take_exited) {
+                println!("bridge {} exited ({status}); restarting it", index + 1);
+                cluster.start_bridge(index)?;
+            }
         }
     }
 }

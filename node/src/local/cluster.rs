@@ -1,4 +1,4 @@
-//! Creates a local cluster on free ports, and starts and kills its node processes.
+//! Creates a local cluster on free ports, and starts and kills its nodes and bridges.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io;
@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use cybermesh_api::pb;
+use cybermesh_bridge::{inbound_topics, outbound_topics};
 use cybermesh_client::{Channels, Client, Endpoint, Endpoints, OwnProducer};
-use cybermesh_ingest::bridge::{inbound_topics, outbound_topics};
-use cybermesh_ingest::kafka::{Connection, EmbeddedBroker};
+use cybermesh_ingest::kafka::EmbeddedBroker;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{ChainId, Code};
@@ -18,6 +18,7 @@ use cybermesh_server::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_
 use cybermesh_service::SetupError;
 use cybermesh_service::tls::TlsSettings;
 
+use super::bridge::{LocalBridge, bridge_clients};
 use crate::produce::SignatureMode;
 
 /// The enrolled agent's home in the folder of `cybermesh dev`.
@@ -36,8 +37,10 @@ pub const SERVICE_KEY: &str = "service.key";
 const LOG_FILE: &str = "node.log";
 /// The nodes keep only 256 MiB free, because the disk of a laptop is often nearly full.
 const RESERVE_MIB: u64 = 256;
-/// Each node reserves 10 ports and uses four.
+/// Each node reserves 10 ports.
 const PORTS_PER_NODE: u16 = 10;
+/// A node uses four of its ports, and its bridge the fifth.
+const PORTS_USED: u16 = 5;
 /// Distance between candidate port ranges, so that clusters do not overlap.
 const PORT_STEP: u16 = 400;
 
@@ -62,6 +65,8 @@ pub struct LocalCluster {
     pub chain: ChainId,
     /// The nodes, in the order of the genesis.
     pub nodes: Vec<LocalNode>,
+    /// The bridge beside each node. A bridge starts and ends independently of its node.
+    pub bridges: Vec<LocalBridge>,
     /// Key files of the administrators.
     pub administrators: Vec<PathBuf>,
     /// Key files of the producers.
@@ -70,8 +75,8 @@ pub struct LocalCluster {
     pub channels: Channels,
     /// The folder of the client certificate, relative to the cluster's folder.
     tls: Option<PathBuf>,
-    /// The connection settings of the embedded broker, if the cluster uses that broker.
-    embedded: Option<Connection>,
+    /// The address of the embedded broker, if the cluster uses that broker.
+    embedded: Option<String>,
     program: PathBuf,
 }
 
@@ -91,11 +96,17 @@ impl LocalCluster {
             starts: 0,
             child: None,
         };
+        let bridges = nodes
+            .iter()
+            .enumerate()
+            .map(|(index, created)| LocalBridge::new(folder, index, &created.node))
+            .collect();
         Ok(Self {
             folder: folder.to_owned(),
             chain: genesis.chain(),
             genesis,
             nodes: nodes.into_iter().map(node).collect(),
+            bridges,
             administrators,
             producers,
             channels,
@@ -106,7 +117,7 @@ impl LocalCluster {
     }
 
     /// Creates the cluster of `cybermesh dev`, with its producers, on free ports at or above `port`. If
-    /// `broker` is given, the cluster uses it as its bus.
+    /// `broker` is given, the bridges use it.
     pub fn detectors(
         folder: &Path,
         nodes: u16,
@@ -123,10 +134,8 @@ impl LocalCluster {
         })?;
         let mut plan = with_detectors(ClusterPlan::local(nodes, port), signatures.demand());
         plan.settings.push(("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string()));
-        if let Some(broker) = broker {
-            plan.settings.push(("kafka.brokers".to_owned(), broker.address()));
-            // The broker is part of this program, and some kernels have no Landlock.
-            plan.settings.push(("kafka.allow_unconfined".to_owned(), true.to_string()));
+        if broker.is_some() {
+            plan.clients = bridge_clients(plan.nodes.len());
         }
         let mut cluster = Self::make(folder, &current_exe()?, &plan)?;
         if let Some(broker) = broker {
@@ -138,8 +147,10 @@ impl LocalCluster {
                     error.to_string(),
                 )
             })?;
-            let bootstrap = broker.address();
-            cluster.embedded = Some(Connection { bootstrap, embedded: true, ..Connection::default() });
+            cluster.embedded = Some(broker.address());
+            for bridge in &mut cluster.bridges {
+                bridge.arguments.push("--embedded".to_owned());
+            }
         }
         Ok(cluster)
     }
@@ -147,7 +158,7 @@ impl LocalCluster {
     /// Returns the address of the embedded broker.
     #[must_use]
     pub fn broker(&self) -> Option<&str> {
-        self.embedded.as_ref().map(|broker| broker.bootstrap.as_str())
+        self.embedded.as_deref()
     }
 
     /// Returns whether every node is ready and has a certified block.
@@ -166,9 +177,7 @@ impl LocalCluster {
     pub fn start(&mut self, index: usize) -> Result<(), SetupError> {
         let Some(node) = self.nodes.get_mut(index) else { return Ok(()) };
         if node.child.is_none() {
-            let started = node
-                .spawn(&self.program, self.embedded.is_some())
-                .map_err(|error| SetupError::file(&node.home, &error))?;
+            let started = node.spawn(&self.program).map_err(|error| SetupError::file(&node.home, &error))?;
             node.child = Some(started);
             node.starts += 1;
         }
@@ -178,6 +187,18 @@ impl LocalCluster {
     /// Starts every node that is not running.
     pub fn start_all(&mut self) -> Result<(), SetupError> {
         (0..self.nodes.len()).try_for_each(|index| self.start(index))
+    }
+
+    /// Starts a bridge unless it is running. The bridge knows all nodes that the cluster has at this moment.
+    pub fn start_bridge(&mut self, index: usize) -> Result<(), SetupError> {
+        let endpoints = Endpoints { producer: None, ..self.endpoints() };
+        let Some(bridge) = self.bridges.get_mut(index) else { return Ok(()) };
+        bridge.start(&self.program, &endpoints).map_err(|error| SetupError::file(&bridge.home, &error))
+    }
+
+    /// Starts every bridge that is not running. Bridges that start together need only one rebalance.
+    pub fn start_bridges(&mut self) -> Result<(), SetupError> {
+        (0..self.bridges.len()).try_for_each(|index| self.start_bridge(index))
     }
 
     /// Kills a node with SIGKILL and waits for the process to exit.
@@ -199,6 +220,7 @@ impl LocalCluster {
 
     /// Adds an existing home of this chain to the cluster, and returns the node's index.
     pub fn join(&mut self, plan: NodePlan, home: PathBuf) -> usize {
+        self.bridges.push(LocalBridge::new(&self.folder, self.nodes.len(), &plan));
         self.nodes.push(LocalNode { plan, home, starts: 0, child: None });
         self.nodes.len() - 1
     }
@@ -225,7 +247,8 @@ impl LocalCluster {
     }
 
     /// Returns the settings with which a command reaches the nodes.
-    pub(crate) fn to_cluster(&self) -> cybermesh_client::Cluster {
+    #[must_use]
+    pub fn to_cluster(&self) -> cybermesh_client::Cluster {
         let Endpoints { nodes, brokers, .. } = self.endpoints();
         let (folder, channels) = (self.folder.clone(), self.channels.clone());
         cybermesh_client::Cluster { chain: self.chain, folder, nodes, brokers, channels }
@@ -262,14 +285,13 @@ impl LocalNode {
         }
     }
 
-    fn spawn(&self, program: &Path, embedded: bool) -> io::Result<Child> {
+    fn spawn(&self, program: &Path) -> io::Result<Child> {
         let log_file: File = OpenOptions::new().create(true).append(true).open(self.log_file())?;
         // The pipe on standard input closes when this process exits for any reason, and the node then exits
         // too.
         Command::new(program)
             .args(["start", "--with-parent", "--home"])
             .arg(&self.home)
-            .args(embedded.then_some("--embedded-broker"))
             .stdin(Stdio::piped())
             .stdout(log_file.try_clone()?)
             .stderr(log_file)
@@ -328,7 +350,7 @@ pub fn free_ports(preferred: u16, nodes: u16) -> Option<u16> {
     let count = nodes.checked_mul(PORTS_PER_NODE)?;
     let tries = (0..20_u16).filter_map(|number| preferred.checked_add(number.checked_mul(PORT_STEP)?));
     tries.filter(|first| first.checked_add(count).is_some()).find(|first| {
-        (0..count).filter(|offset| offset % PORTS_PER_NODE < 4).all(|offset| is_free(first + offset))
+        (0..count).filter(|offset| offset % PORTS_PER_NODE < PORTS_USED).all(|offset| is_free(first + offset))
     })
 }
 

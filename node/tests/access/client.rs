@@ -295,6 +295,7 @@ struct ErrorInfo {
 pub fn answer<T>(result: &Result<T, Status>) -> String {
     let Err(status) = result else { return OK.into() };
     let number = match status.code() {
+        Code::InvalidArgument => 400,
         Code::Unauthenticated => 401,
         Code::PermissionDenied => 403,
         Code::NotFound => 404,

@@ -79,7 +79,7 @@ async fn local_has_the_role_of_the_settings() {
     let (node, key) = node_with_viewer();
     let identity = serve(node.engine.clone(), settings()).await.identity().await;
     assert_eq!(identity.principal, "local");
-    assert_eq!(identity.permissions, ["chain", "events", "rules", "submit", "node", "audit", "bridge"]);
+    assert_eq!(identity.permissions, ["chain", "events", "rules", "submit", "node", "audit", "records"]);
     for (role, status, audit) in [
         (Some("viewer"), OK, NO_PERMISSION),
         (Some("unknown"), NO_PERMISSION, NO_PERMISSION),

@@ -33,7 +33,8 @@ impl Haul {
         self.add(grpc.audit_leaves(pb::AuditLeavesRequest::default()).await);
         let mut from = vec![0];
         while !from.is_empty() {
-            let request = pb::RowsRequest { from, below: vec![u8::MAX], height: 0, limit: 0 };
+            let request =
+                pb::RowsRequest { from, below: vec![u8::MAX], height: 0, limit: 0, keys: Vec::new() };
             from = self.add(grpc.rows(request).await).unwrap().next;
         }
         for scope in SCOPES {
@@ -109,7 +110,7 @@ impl Haul {
             }
         }
         if let Ok(mut pages) =
-            grpc.heights(pb::HeightsRequest { from_height: 1, items: true, since_ms: 0 }).await
+            grpc.heights(pb::HeightsRequest { from_height: 1, items: true, ..Default::default() }).await
         {
             while let Some(page) = pages.get_mut().message().await.unwrap() {
                 self.0.insert(page.encode_to_vec());

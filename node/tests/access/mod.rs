@@ -5,6 +5,7 @@ mod allowed_ips;
 mod analysis;
 mod answers;
 mod attacks;
+mod bridge;
 pub mod client;
 mod connections;
 mod console;

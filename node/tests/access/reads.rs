@@ -138,8 +138,13 @@ async fn hidden_item_answers_like_an_unknown_one_and_a_submitter_learns_only_the
 async fn all_keys(grpc: &mut Grpc) -> Vec<Vec<u8>> {
     let (mut keys, mut from) = (Vec::new(), vec![0]);
     while !from.is_empty() {
-        let request =
-            pb::RowsRequest { from: from.clone(), below: vec![u8::MAX], height: 0, limit: 3 * PAGE };
+        let request = pb::RowsRequest {
+            from: from.clone(),
+            below: vec![u8::MAX],
+            height: 0,
+            limit: 3 * PAGE,
+            keys: Vec::new(),
+        };
         let page = grpc.rows(request).await.unwrap().into_inner();
         assert!(keys.is_empty() || key_of(&page.proofs[0]) == from, "`next` names a hidden row");
         keys.extend(page.proofs.iter().map(|proof| key_of(proof)));

@@ -59,7 +59,6 @@ pub async fn serve_with(engine: EngineHandle, shared: &Shared, tls: Option<TlsSe
         engine.clone(),
         cybermesh_server::api::http::AnsweringNode::alone("node-1"),
         grpc,
-        None,
         pending(),
     ));
     tokio::spawn(api::http::serve(engine, api::http::AnsweringNode::alone("node-1"), http, pending()));

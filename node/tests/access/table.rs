@@ -88,28 +88,20 @@ const TABLE: &[(&str, &str)] = &[
     ("x x x x x . x . . .", "AgentEvents"),
     ("x x x x x . x . . .", "GET /v1/nodes/{id}/state"),
     ("x x x x x . x . . .", "GET /v1/nodes/{id}/events"),
-    ("x x x x x x x . . .", "ListPolicies"),
-    ("x x x x x x x . . .", "GET /v1/policies"),
-    (". x x . x x x . . .", "Submit"),
-    (". x x . x x x . . .", "Load"),
-    (". x x . x x x . . .", "POST /v1/events"),
+    ("x x x x x x x x . .", "ListPolicies"),
+    ("x x x x x x x x . .", "GET /v1/policies"),
+    (". x x . x x x x . .", "Submit"),
+    (". x x . x x x x . .", "Load"),
+    (". x x . x x x x . .", "POST /v1/events"),
     (". . x x x . . . . .", "Peers"),
     (". . x x x . . . . .", "GET /v1/health"),
     (". . x x x . . . . .", "GET /v1/history"),
-    (". . x x x . . . . .", "GET /v1/kafka"),
     (". . . x x . . . . .", "AuditLeaves"),
     (". . . x x . . . . .", "NodeLog"),
-    (". . . x x . . . . .", "Heights"),
     (". . . x x . . . . .", "Snapshot"),
     (". . . x x . . . . .", "GET /v1/audit"),
     (". . . x x . . . . .", "GET /v1/records/stream?topic=control.audit.v1"),
-    (". . . . x . . x . .", "cybermesh.api.v1.Bridge/Attach"),
-    (". . . . x . . x . .", "cybermesh.api.v1.Bridge/Outcomes"),
-    (". . . . x . . x . .", "cybermesh.api.v1.Bridge/Records"),
-    (". . . . x . . x . .", "cybermesh.api.v1.Bridge/RecordHeight"),
-    (". . . . x . . x . .", "cybermesh.api.v1.Bridge/RecordDecisions"),
-    (". . . . x . . x . .", "cybermesh.api.v1.Bridge/RecordHeads"),
-    (". . . . x . . x . .", "cybermesh.api.v1.Bridge/EpochChange"),
+    (". . . x x . . x . .", "Heights"),
     ("x x x x x x x x x .", "Identity"),
     ("x x x x x x x x x .", "grpc.health.v1.Health/Check"),
     ("x x x x x x x x x .", "grpc.health.v1.Health/Watch"),
@@ -262,7 +254,10 @@ async fn call(client: &Client, connection: Connection, call: &str, [event, enrol
     let (from, below) = keys::below(Space::Parameters, None);
     let result = match call {
         "Row" => invoke(connection, call, pb::RowRequest { key: from, height: 0 }).await,
-        "Rows" => invoke(connection, call, pb::RowsRequest { from, below, height: 0, limit: 0 }).await,
+        "Rows" => {
+            invoke(connection, call, pb::RowsRequest { from, below, height: 0, limit: 0, keys: Vec::new() })
+                .await
+        }
         "GetSubject" => {
             invoke(
                 connection,
@@ -360,11 +355,6 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
         for (cells, row) in TABLE {
             let expected = if cells.split(' ').nth(column).unwrap() == "x" { OK } else { *refusal };
             let is_missing = *row == "GET /verify.html" && cybermesh_server::console::verify_page().is_none();
-            // The node of this test expects no bridge, and says so only to a client that has the right.
-            let is_missing = is_missing || (expected == OK && row.starts_with("cybermesh.api.v1.Bridge/"));
-            // The permission `chain` alone shows no event.
-            let is_missing =
-                is_missing || (*name == "bridge" && ["GetEvent", "GET /v1/events/{id}"].contains(row));
             let expected = if is_missing { "404 api.not_found" } else { expected };
             let found = call(client, client.over(channel.clone()), row, &items).await;
             if found != expected {

@@ -1,12 +1,12 @@
 //! Migrates denied events, and retries forged, refused and unmapped records, all on one cluster.
 
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh::produce::Producer;
 use cybermesh_fixtures::events::signed_events;
-use cybermesh_ingest::kafka::{Connection, Sender, TopicPartition};
+use cybermesh_ingest::kafka::{Connection, Sender};
 use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::event::SignedEvent;
@@ -69,7 +69,7 @@ impl Scene {
         cybermesh_support::until("the broker has the record", || !self.sender.delivery_reports().is_empty());
     }
 
-    /// Writes a dead letter as a node or the gateway does.
+    /// Writes a dead letter as a bridge does.
     fn refuse(&self, topic: &str, value: &[u8], code: Code) {
         let letter = dead_letter(topic, 0, &record(value), &Refusal::new(code, "by the test"));
         self.write(&format!("{topic}.dlq"), &letter);
@@ -150,8 +150,8 @@ fn dead_letters_are_migrated_retried_with_backoff_and_read_from_the_gateway() {
     refused_bundle_is_retried_whole_and_its_denied_event_alone(&mut scene);
     control_characters_of_a_forged_code_are_replaced(&scene);
     event_over_its_quota_is_watched_for_a_bounded_time(&mut scene);
-    record_of_a_gateways_topic_is_written_again_only_once(&scene);
-    unreadable_line_of_a_log_is_listed_without_an_option(&scene);
+    unreadable_line_of_a_log_is_listed_without_an_option_and_purged(&scene);
+    records_of_a_topic_and_a_log_take_effect_once_after_their_mapping_is_corrected(&scene);
 }
 
 /// Returns the id of the event whose new label makes a rule.
@@ -285,14 +285,15 @@ fn refused_bundle_is_retried_whole_and_its_denied_event_alone(scene: &mut Scene)
 }
 
 fn control_characters_of_a_forged_code_are_replaced(scene: &Scene) {
-    let mut forged = dead_letter("bells", 0, &record(b"{}"), &Refusal::new(Code::EventField, "forged"));
+    let mut forged =
+        dead_letter("ai.policy.v1", 0, &record(b"{}"), &Refusal::new(Code::EventField, "forged"));
     for (_, value) in forged.headers.iter_mut().filter(|(name, _)| name == "cybermesh.code") {
         *value = Some(b"\x1b[2J".to_vec());
     }
-    scene.write("bells.dlq", &forged);
-    let listed = &scene.await_listed("--topic bells", "1 dead letter")["dead_letters"][0];
+    scene.write("ai.policy.v1.dlq", &forged);
+    let listed = &scene.await_listed("--topic ai.policy.v1", "1 dead letter")["dead_letters"][0];
     let shown = scene.dev.line(&format!("dlq show {}", listed["name"].as_str().unwrap()));
-    for view in [listed, &shown, &scene.dev.line("dlq stats --topic bells")["codes"][0]] {
+    for view in [listed, &shown, &scene.dev.line("dlq stats --topic ai.policy.v1")["codes"][0]] {
         assert_eq!(view["code"], "\u{fffd}[2J", "{view}");
     }
 }
@@ -309,50 +310,72 @@ fn event_over_its_quota_is_watched_for_a_bounded_time(scene: &mut Scene) {
     scene.dev.expect(&format!("{retry} 1"), "still_open", "1: ");
 }
 
-fn record_of_a_gateways_topic_is_written_again_only_once(scene: &Scene) {
-    scene.dev.expect("dlq list --topic alrets", "error", "matches no topic");
-    scene.write("alerts", &record(b"{}"));
-    scene.refuse("alerts", b"{}", Code::EventField);
-    let listed = scene.await_listed("--topic alerts --status open", "1 dead letter");
-    let name = listed["dead_letters"][0]["name"].as_str().unwrap();
-    scene.dev.expect(&format!("dlq show {name}"), "record", "{}");
-    for written in ["records written again: 1", "records written again: 0"] {
-        scene.dev.expect("dlq retry --all --topic alerts", "result", written);
-    }
-    scene.dev.expect("dlq retry --all --topic alerts", "already_retried", "1: ");
-    scene.await_listed("--topic alerts --status retried", "1 dead letter");
+/// A running gateway, which ends with this value.
+struct Gateway(Child);
 
-    // The same key puts the next dead letter right behind a mark that names it.
-    let letter = dead_letter("sirens", 0, &record(b"{}"), &Refusal::new(Code::EventField, "by the test"));
-    let letter = Record { key: Some(vec![1]), ..letter };
-    scene.write("sirens.dlq", &letter);
-    let listed = scene.await_listed("--topic sirens", "1 dead letter");
-    let partition = listed["dead_letters"][0]["name"].as_str().unwrap().split(['/', '@']).nth(1).unwrap();
-    let place = TopicPartition { topic: "sirens.dlq".into(), partition: partition.parse().unwrap() };
-    scene.sender.write_all(&[(place, b"cybermesh.retried 2".to_vec())]).unwrap();
-    scene.write("sirens.dlq", &letter);
-    scene.await_listed("--topic sirens --status open", "2 dead letters");
-}
-
-fn unreadable_line_of_a_log_is_listed_without_an_option(scene: &Scene) {
-    let dev = &scene.dev;
-    std::fs::write(dev.path("doors.log"), "no \x1b[2J JSON\n").unwrap();
-    let run_until_listed = |config: &str, options: &str, result: &str| {
+impl Gateway {
+    fn start(dev: &Dev, config: &str) -> Self {
         std::fs::write(dev.path("gateway.toml"), config).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         command.args(["gateway", "--config", "gateway.toml"]).current_dir(dev.path(""));
-        let mut gateway = command.env_clear().stderr(Stdio::null()).spawn().unwrap();
-        let listed = scene.await_listed(options, result);
-        gateway.kill().unwrap();
-        gateway.wait().unwrap();
-        listed
-    };
-    let listed = run_until_listed(GATEWAY, "--code event.malformed", "1 dead letter");
-    let own_state = GATEWAY.replace("number = 1", "number = 2\nstate = \"doors.state\"");
-    run_until_listed(&own_state, "--code event.malformed --config gateway.toml", "2 dead letters");
+        Self(command.env_clear().stderr(Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
+}
+
+fn unreadable_line_of_a_log_is_listed_without_an_option_and_purged(scene: &Scene) {
+    let dev = &scene.dev;
+    std::fs::write(dev.path("doors.log"), "no \x1b[2J JSON\n").unwrap();
+    let _first = Gateway::start(dev, GATEWAY);
+    let listed = scene.await_listed("--code event.malformed", "1 dead letter");
+    let _second = Gateway::start(dev, &GATEWAY.replace("number = 1", "number = 2\nstate = \"doors.state\""));
+    scene.await_listed("--code event.malformed --config gateway.toml", "2 dead letters");
+    dev.expect("dlq list --topic alrets", "error", "matches no topic");
+
     let name = listed["dead_letters"][0]["name"].as_str().unwrap();
-    let shown = dev.expect(&format!("dlq show {name} --out line.txt"), "origin", "doors.log at offset 0");
+    let shown = dev.expect(&format!("dlq show {name} --out line.txt"), "place", "doors.log@0");
     assert_eq!(shown["record"], "no \u{fffd}[2J JSON");
     assert_eq!(std::fs::read(dev.path("line.txt")).unwrap(), b"no \x1b[2J JSON");
-    dev.expect(&format!("dlq retry {name}"), "in_a_file", "1: ");
+
+    dev.expect("dlq purge --data producers --older-than 1h", "result", "deleted 0 dead letters");
+    dev.until(&["dlq", "purge", "--data", "producers", "--older-than", "1s"], |answer| {
+        answer["result"].to_string().contains("deleted 1 dead letter")
+    });
+    dev.expect("dlq stats --data producers", "result", "0 dead letters");
+}
+
+fn records_of_a_topic_and_a_log_take_effect_once_after_their_mapping_is_corrected(scene: &Scene) {
+    let dev = &scene.dev;
+    let config = |severity: &str| {
+        let mapping = format!(
+            "begin = 'oldest'\n[source.event]\ntype = 'Scan.Detect.v1'\nentity_kind = 'ip'\nconfidence_bp = 1
+            entity_value = '${{record.ip}}'\nseverity_id = {severity}"
+        );
+        format!(
+            "network = 'cybermesh'\ntenant = 'acme'\n[[source]]\ntopic = 'alerts'\nnumber = 3\n{mapping}
+            [[source]]\nfile = 'alerts.log'\nnumber = 4\n{mapping}"
+        )
+    };
+    let alert = b"{\"ip\":\"203.0.113.220\",\"level\":\"high\"}\n";
+    scene.write("alerts", &record(alert));
+    std::fs::write(dev.path("alerts.log"), alert).unwrap();
+
+    let retry = "dlq retry --all --data producers";
+    let gateway = Gateway::start(dev, &config("'${record.level}'"));
+    dev.until(&Vec::from_iter(retry.split(' ')), |answer| answer["kept"].to_string().contains("2: "));
+    drop(gateway);
+    dev.expect(&format!("{retry} --within 0"), "requested", "2: ");
+
+    let _gateway = Gateway::start(dev, &config("2"));
+    scene.await_listed("--data producers", "0 dead letters");
+    dev.expect(retry, "result", "records written again: 0");
+    dev.until(&["event", "list", "--subject", "203.0.113.220"], |list| {
+        list["events"].as_array().is_some_and(|events| events.len() == 2)
+    });
 }

@@ -154,7 +154,7 @@ fn posted_records_become_events_and_no_number_is_used_twice() {
     fs::remove_file(dev.path("producers/edge-2.key.64.seq")).unwrap();
     let gateway = Gateway::start(&dev);
     gateway.apply();
-    assert_eq!(next_seq(&dev), 43 + 256 + 2, "a lost counter skips one batch");
+    assert_eq!(next_seq(&dev), 43 + 512 + 2, "a lost counter skips one window");
 
     bad_records_leave_the_rest_of_a_batch_alone(&dev, &gateway);
     only_the_token_of_a_source_admits(&gateway);

@@ -39,7 +39,7 @@ impl Gateway {
             "network = 'cybermesh'\ntenant = 'acme'
             [[source]]\nsocket = 'sign.sock'\nnumber = 0\nkey = 'producers/edge-2.key'
             [[source]]\nfile = 'alerts.log'\nnumber = 1\nkey = 'producers/edge-1.key'\n{MAPPING}
-            [[source]]\ntopic = 'alerts'\nto = 'ai.anomalies.v1'\nnumber = 2\nkey = 'producers/edge-2.key'\n{MAPPING}"
+            [[source]]\ntopic = 'alerts'\nnumber = 2\nkey = 'producers/edge-2.key'\n{MAPPING}"
         );
         fs::write(dev.path("gateway.toml"), settings).unwrap();
         Self::run(dev, "gateway --config gateway.toml")
@@ -120,7 +120,6 @@ fn sources_obey_a_new_denying_clause_and_two_keys_count_as_two_producers() {
     fs::write(dev.path("private.yaml"), POLICY).unwrap();
     let keys = "--key administrators/admin-1.key --key administrators/admin-2.key";
     dev.expect(&format!("policy add private.yaml {keys}"), "outcome", "governance.applied");
-    // The topic has the socket's key, and thus learns of the clause at the same moment.
     let wait = Wait::begin();
     while !sign_private_event(&dev).contains(DENIAL) {
         wait.pause("the socket still signs");
@@ -139,6 +138,6 @@ fn sources_obey_a_new_denying_clause_and_two_keys_count_as_two_producers() {
             json!({ "event": "gateway_counts", "source": source, "events": 2, "filtered": 1, "refused": 1 }),
         );
     }
-    let dead_letter = gateway.logged(json!({ "event": "gateway_dead_letters", "topic": "alerts" }));
+    let dead_letter = gateway.logged(json!({ "event": "gateway_dead_letters", "source": "alerts" }));
     assert!(dead_letter["first"].as_str().unwrap().contains(DENIAL), "{dead_letter}");
 }

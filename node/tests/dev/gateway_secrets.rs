@@ -26,8 +26,7 @@ const MAPPING: &str =
 /// A gateway that checked its events before their encryption would refuse them all.
 const POLICY: &str = "policy: {name: secret, version: '1', tenant: acme, rules: [{name: clear, action: deny,
     condition: 'event.type == \"Scan.Detect.v1\" && subject.value != \"203.0.113.9\" && !event.encrypted'}]}";
-const TOPICS: [&str; 9] = [
-    "alerts.dlq",
+const TOPICS: [&str; 8] = [
     "ai.anomalies.v1",
     "ai.anomalies.v1.dlq",
     "control.audit.v1",
@@ -59,7 +58,12 @@ fn request(mut socket: impl Read + Write, line: &str, body: &str) -> Vec<u8> {
 
 /// Repeats a request after 503, as senders do.
 fn accepted(send: impl Fn() -> Vec<u8>) -> Vec<u8> {
-    (0..20).map(|_| send()).find(|answer| !answer.starts_with(b"HTTP/1.0 503")).unwrap()
+    let mut answer = Vec::new();
+    cybermesh_support::until("the gateway accepts the request", || {
+        answer = send();
+        !answer.starts_with(b"HTTP/1.0 503")
+    });
+    answer
 }
 
 fn contains(bytes: &[u8], text: &str) -> bool {
@@ -167,7 +171,7 @@ fn write_settings(dev: &Dev) {
     let secret = format!(
         "{top}\nencrypt_for = 'soc'\nlisten = '127.0.0.1:0'
         [[source]]\nfile = '../alerts.log'\nnumber = 1\nbegin = 'oldest'\n{MAPPING}
-        [[source]]\ntopic = 'alerts'\nto = 'ai.anomalies.v1'\nnumber = 2\nbegin = 'oldest'\n{MAPPING}
+        [[source]]\ntopic = 'alerts'\nnumber = 2\nbegin = 'oldest'\n{MAPPING}
         [[source]]\nhttp = '/alerts'\nnumber = 3\n{MAPPING}
         [[source]]\nsocket = 'sign.sock'\nnumber = 4"
     );

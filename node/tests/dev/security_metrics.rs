@@ -67,5 +67,5 @@ pub(super) fn count_an_attack(dev: &Dev) {
         ("rule_delay_seconds_count", 3.0),
     ];
     until_all(dev, &exact, f64::eq);
-    until_all(dev, &[("enforcement_delay_seconds_count", 1.0), ("bus_due_records_total", 6.0)], f64::ge);
+    until_all(dev, &[("enforcement_delay_seconds_count", 1.0)], f64::ge);
 }

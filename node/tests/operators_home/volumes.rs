@@ -89,8 +89,6 @@ fn each_bridge_gets_the_addresses_and_a_certificate_with_only_its_role() {
     let volumes = Volumes::empty();
     volumes.ask("init-volumes");
     let home = volumes.home("node-3");
-    assert_eq!(home.config.kafka.bridge_apart.as_deref(), Some("cert:bridge-3"));
-    assert!(home.child_settings().unwrap().is_none());
     for (bridge, node) in BRIDGES.into_iter().zip(1..) {
         let folder = volumes.0.path().join(bridge);
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 3, "a certificate, the genesis and the addresses");
@@ -98,7 +96,7 @@ fn each_bridge_gets_the_addresses_and_a_certificate_with_only_its_role() {
         assert!(COMPOSE.contains(&format!("CONTAINERS://{},", listed.brokers[0])));
         let name = &listed.nodes[node - 1].name;
         assert!(COMPOSE.contains(&format!(
-            "[bridge, --node, {name}, --metrics, \"127.0.0.1:7403\"]\n    volumes: [\"{bridge}:/srv/client:ro"
+            "[bridge, --node, {name}, --metrics, \"0.0.0.0:7403\"]\n    volumes: [\"{bridge}:/srv/client:ro"
         )));
         let principals = &home.genesis.genesis().principals;
         let principal =

@@ -139,8 +139,13 @@ impl Fuzzer {
         let result = match method {
             "Row" => grpc.row(pb::RowRequest { key: self.key(), height }).await.map(drop),
             "Rows" => {
-                let request =
-                    pb::RowsRequest { from: self.key(), below: self.key(), height, limit: limit % 13 + 1 };
+                let request = pb::RowsRequest {
+                    from: self.key(),
+                    below: self.key(),
+                    height,
+                    limit: limit % 13 + 1,
+                    keys: Vec::new(),
+                };
                 grpc.rows(request).await.map(drop)
             }
             "Subtree" => {
@@ -176,8 +181,12 @@ impl Fuzzer {
             }
             _ => {
                 first(
-                    grpc.heights(pb::HeightsRequest { from_height, items: self.rng.once_in(2), since_ms: 0 })
-                        .await,
+                    grpc.heights(pb::HeightsRequest {
+                        from_height,
+                        items: self.rng.once_in(2),
+                        ..Default::default()
+                    })
+                    .await,
                 )
                 .await
             }

@@ -54,6 +54,8 @@ pub struct Node {
     pub batch_items: usize,
     /// The payload store gets only this many batches of a block.
     pub stored_batches: usize,
+    /// The time from which each height takes one second.
+    pub began_us: u64,
     chain: Chain,
     members: Vec<Member>,
     committee: Committee,
@@ -141,6 +143,7 @@ impl Node {
             queue.clone(),
         );
         Self {
+            began_us: anchor.time_us.get(),
             chain: Chain::new(&trusted),
             committee: trusted.committee(),
             qc: Qc::of_root(&trusted.committee()),
@@ -373,7 +376,7 @@ impl Node {
             parent: self.qc.block,
             qc_hash: self.qc.hash(self.chain_id()),
             proposer: ValidatorIndex::default(),
-            time_us: TimeUs::new(self.genesis.genesis().time_us.get() + 1_000_000 * height.get()),
+            time_us: TimeUs::new(self.began_us + 1_000_000 * height.get()),
             payload_root: Proposal::payload_root(batches),
             batch_count: Count::new(batches.len() as u64),
             anchor_height: self.anchor.height,
@@ -468,7 +471,6 @@ pub async fn serve_grpc_with(engine: EngineHandle, shared: &Shared) -> (Endpoint
         engine,
         cybermesh_server::api::http::AnsweringNode::alone("node-1"),
         listener,
-        None,
         async move { drop(stopped.await) },
     ));
     (endpoint, stop)

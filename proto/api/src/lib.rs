@@ -12,10 +12,8 @@ pub use cybermesh_answers::utc_from_ms;
 pub const ANSWER_BYTES_MAX: usize = cybermesh_proto::limits::RECEIPT_BYTES_MAX + 1024 * 1024;
 /// A page of `Heights` ends with the entry that reaches 2 MiB, so a client's memory budget covers ten streams.
 pub const HEIGHTS_PAGE_BYTES: usize = 2 * 1024 * 1024;
-/// The largest page also has one more entry (256 KiB), a QC and a certificate (80 KiB each).
+/// The largest page also has one more entry (256 KiB), a commits record, a QC and a certificate (80 KiB each).
 pub const HEIGHTS_REPLY_BYTES_MAX: usize = HEIGHTS_PAGE_BYTES + 1024 * 1024;
-/// A bridge asks for the outcomes of at most 4,096 events in one call, which takes the node some milliseconds.
-pub const OUTCOMES_MAX: usize = 4096;
 
 /// The generated protobuf messages and service. The `.proto` files document them.
 #[allow(missing_docs, clippy::all, clippy::unwrap_used)]

@@ -259,7 +259,7 @@ impl KnownEpochs {
     }
 
     /// Records the end of an epoch, if this proven decision is the first one seen to end it.
-    pub(crate) fn learn(&mut self, decision: &Decision) {
+    fn learn(&mut self, decision: &Decision) {
         let next = index(decision.epoch) == Some(self.ends.len()) && self.ends.len() < EPOCH_CHANGES_MAX;
         if decision.ends_epoch() && next {
             self.ends.push(EpochEnd::of(decision));

@@ -6,7 +6,8 @@
 //! A large height spans several pages. The proven counts and the protocol's limits bound the bytes that the verifier
 //! collects for it. A node can leave out a QC unnoticed, because nodes prune blocks early.
 
-use cybermesh_proto::consensus::{Decision, Header, Qc};
+use cybermesh_proto::commits::CommitsRecord;
+use cybermesh_proto::consensus::{Decision, DecisionCertificate, Header, Qc};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::{BLOCK_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
 use cybermesh_proto::merkle::root_of;
@@ -16,6 +17,7 @@ use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::{Checked as _, decode_canonical};
 use cybermesh_proto::{Code, Count, Digest, Height, Refusal};
 
+use crate::epochs::certified_top;
 use crate::light_client::LightClient;
 use crate::replies::{ClaimedDecision, hash_of_whole, mismatch};
 
@@ -25,6 +27,17 @@ const ITEM_COPIES_MAX: usize = 2;
 const LEAF_OVERHEAD_MAX: usize = SIGNED_EVENT_OVERHEAD_MAX + 4 * 1024;
 /// Each event has a copy of its bundle's signatures. Index, author, outcome and framing add less than 64 bytes.
 const ITEM_OVERHEAD_MAX: usize = SIGNED_EVENT_OVERHEAD_MAX + 64;
+
+/// The parts of a height that a stream carries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Detail {
+    /// The decision, the header and the outbound records.
+    Records,
+    /// The records, the items and the QC.
+    Items,
+    /// The records, and the commits record of each height that has any.
+    Commits,
+}
 
 /// The unverified share of one height in a page.
 #[derive(Clone, Debug, Default)]
@@ -39,6 +52,8 @@ pub struct HeightPart {
     pub leaves: Vec<Vec<u8>>,
     /// The next items with their outcomes.
     pub items: Vec<Vec<u8>>,
+    /// The commits record, beside the decision, or empty.
+    pub commit: Vec<u8>,
 }
 
 /// A certified height with its complete lists.
@@ -54,13 +69,17 @@ pub struct VerifiedHeight {
     pub leaves: Vec<Leaf>,
     /// The items. The list is empty unless the client asked for them.
     pub items: Vec<TxLeaf>,
+    /// The commits record, if the client asked for it and the height has leaves.
+    pub commit: Option<CommitsRecord>,
 }
 
 /// The state of one stream. After a refusal, the client discards the verifier together with the stream.
 pub struct HeightsVerifier {
     next: Height,
-    with_items: bool,
+    detail: Detail,
     unfinished: Option<Unfinished>,
+    /// The verified certificates of the current page: its proof, and at most one for each height.
+    certified: Vec<(Decision, DecisionCertificate)>,
 }
 
 /// A height whose decision is proven, and whose lists are still growing.
@@ -70,6 +89,7 @@ struct Unfinished {
     qc: Option<Vec<u8>>,
     leaves: Entries,
     items: Entries,
+    commit: Option<CommitsRecord>,
 }
 
 /// A list whose final length is proven.
@@ -82,14 +102,8 @@ struct Entries {
 impl HeightsVerifier {
     /// Expects the stream that a request with these arguments opens.
     #[must_use]
-    pub const fn new(from: Height, with_items: bool) -> Self {
-        Self { next: from, with_items, unfinished: None }
-    }
-
-    /// Returns the lowest height that the verifier has not returned yet.
-    #[must_use]
-    pub const fn next_height(&self) -> Height {
-        self.next
+    pub const fn new(from: Height, detail: Detail) -> Self {
+        Self { next: from, detail, unfinished: None, certified: Vec::new() }
     }
 
     /// Verifies a page, and returns the heights that it completes. `proof` belongs to the last decision in `parts`,
@@ -104,6 +118,7 @@ impl HeightsVerifier {
         if parts.is_empty() {
             return Err(mismatch("a page of heights is empty"));
         }
+        self.certified = proof.iter().map(ClaimedDecision::certified).collect();
         let mut decisions = proven_decisions(&parts, proof, light_client, signatures)?.into_iter();
         let mut heights = Vec::new();
         for part in parts {
@@ -128,10 +143,10 @@ impl HeightsVerifier {
     }
 
     fn begin(
-        &self,
+        &mut self,
         decision: Decision,
         part: &HeightPart,
-        light_client: &LightClient,
+        light_client: &mut LightClient,
         signatures: &dyn SignatureCheck,
     ) -> Result<Unfinished, Refusal> {
         if decision.height != self.next {
@@ -152,21 +167,60 @@ impl HeightsVerifier {
             qc.check(light_client.committee_of(header.epoch)?, signatures)?;
             Some(part.qc.clone())
         };
+        let commit = self.check_commit(&decision, &part.commit, light_client, signatures)?;
         let leaves = Entries::new(decision.outbox.count, ITEM_COPIES_MAX, LEAF_OVERHEAD_MAX);
-        let items = if self.with_items { decision.tx.size } else { Count::ZERO };
-        Ok(Unfinished { decision, header, qc, leaves, items: Entries::new(items, 1, ITEM_OVERHEAD_MAX) })
+        let items = if self.detail == Detail::Items { decision.tx.size } else { Count::ZERO };
+        Ok(Unfinished {
+            decision,
+            header,
+            qc,
+            leaves,
+            items: Entries::new(items, 1, ITEM_OVERHEAD_MAX),
+            commit,
+        })
+    }
+
+    /// Verifies the commits record of a proven decision as a consumer does, who knows no later epoch yet.
+    fn check_commit(
+        &mut self,
+        decision: &Decision,
+        bytes: &[u8],
+        light_client: &mut LightClient,
+        signatures: &dyn SignatureCheck,
+    ) -> Result<Option<CommitsRecord>, Refusal> {
+        if self.detail != Detail::Commits || decision.outbox.count == Count::ZERO {
+            return Ok(None);
+        }
+        if bytes.is_empty() {
+            return Err(mismatch("a height lacks its commits record"));
+        }
+        let commit: CommitsRecord = decode_canonical(bytes)?;
+        if commit.decision != *decision {
+            return Err(mismatch("the commits record belongs to another decision"));
+        }
+
+        let (top, certificate) = certified_top(decision, &commit.decision_proof, decision.chain)?;
+        if top.epoch != decision.epoch {
+            return Err(mismatch("the commits record is proven by another epoch"));
+        }
+        let certified = (top.clone(), certificate.clone());
+        if !self.certified.contains(&certified) {
+            light_client.prove(decision, &commit.decision_proof, signatures)?;
+            self.certified.push(certified);
+        }
+        Ok(Some(commit))
     }
 
     fn finish(&self, height: Unfinished) -> Result<VerifiedHeight, Refusal> {
-        let Unfinished { decision, header, qc, leaves, items } = height;
+        let Unfinished { decision, header, qc, leaves, items, commit } = height;
         let leaves = leaves
             .open(leaf_from_bytes, outbox_leaf_hash, decision.outbox.root)
             .map_err(|cause| with_cause("the records do not match the outbox root", &cause))?;
-        let root = if self.with_items { decision.tx.root } else { root_of(&[]) };
+        let root = if self.detail == Detail::Items { decision.tx.root } else { root_of(&[]) };
         let items = items
             .open(decode_canonical, hash_of_whole, root)
             .map_err(|cause| with_cause("the items do not match the transaction root", &cause))?;
-        Ok(VerifiedHeight { decision, header, qc, leaves, items })
+        Ok(VerifiedHeight { decision, header, qc, leaves, items, commit })
     }
 }
 
@@ -253,6 +307,7 @@ mod tests {
             qc: encode_canonical(&block.parent_qc),
             leaves: block.outbox.iter().map(Leaf::encode_to_vec).collect(),
             items: block.leaves.iter().map(encode_canonical).collect(),
+            commit: Vec::new(),
         }
     }
 
@@ -275,7 +330,7 @@ mod tests {
     }
 
     fn from_start() -> HeightsVerifier {
-        HeightsVerifier::new(Height::new(1), true)
+        HeightsVerifier::new(Height::new(1), Detail::Items)
     }
 
     #[test]
@@ -295,13 +350,13 @@ mod tests {
         let rest = HeightPart { items: first.items.split_off(2), ..HeightPart::default() };
         assert!(accept(&mut verifier, vec![first], Some(1)).unwrap().is_empty());
         assert_eq!(accept(&mut verifier, vec![rest], None).unwrap()[0].items.len(), 3);
-        assert_eq!(verifier.next_height(), Height::new(2));
+        assert_eq!(verifier.next, Height::new(2));
     }
 
     #[test]
     fn items_are_neither_expected_nor_accepted_without_a_request() {
         let without_items =
-            |part| accept(&mut HeightsVerifier::new(Height::new(1), false), vec![part], Some(1));
+            |part| accept(&mut HeightsVerifier::new(Height::new(1), Detail::Records), vec![part], Some(1));
         assert_eq!(without_items(HeightPart { items: Vec::new(), ..part(1) }).unwrap().len(), 1);
         assert!(without_items(part(1)).is_err());
     }

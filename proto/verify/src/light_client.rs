@@ -80,12 +80,6 @@ impl LightClient {
         self.known.extend(epoch_change, signatures)
     }
 
-    /// Notes the last decision of the first epoch whose end is unknown, without entering the next epoch. The decision
-    /// must come from a trusted store. The keys of its epoch can then prove no later height.
-    pub(crate) fn trust_end(&mut self, decision: &Decision) {
-        self.known.learn(decision);
-    }
-
     /// Verifies the proof of a decision.
     pub fn prove(
         &mut self,

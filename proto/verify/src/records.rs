@@ -1,7 +1,7 @@
 //! Verifies the records of `control.*`: **a consumer applies a record only if the record is proven and has
 //! the next sequence number**.
 //!
-//! Nodes, the offline check and agents share this code. The verifier does no I/O. The caller pushes the
+//! Consumers and the offline check share this code. The verifier does no I/O. The caller pushes the
 //! records of each partition in offset order, and polls for results.
 //!
 //! ```text
@@ -18,8 +18,8 @@
 //!
 //! **Limits.** The caller pauses a partition while [`RecordVerifier::has_capacity`] is false, which bounds
 //! its buffer by [`WAITING_MAX`] and [`WAITING_BYTES_MAX`]. The caller also sets the number of outbox roots
-//! to keep. A hostile bridge can write so many commits records in advance that needed roots are dropped, so a
-//! node looks such roots up in its own store ([`RecordVerifier::poll_with_store`]).
+//! to keep. A hostile bridge can write so many commits records in advance that needed roots are dropped. The
+//! consumer then fetches those records from a node.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,7 +27,6 @@ use cybermesh_proto::commits::{CommitsRecord, decode_value};
 use cybermesh_proto::consensus::{Decision, EpochChange, Outbox, OutboxHeads};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::{Code, DecisionHash, Height, Refusal};
 
@@ -105,9 +104,6 @@ struct Stream {
 /// A record's sequence number and height, or its refusal. `None` means that the proof may still arrive.
 type Verification = Option<Result<(u64, Height), Refusal>>;
 
-/// A lookup of a height in a trusted store.
-type StoredRoots<'a> = &'a mut dyn FnMut(Height) -> Option<(u64, Decision)>;
-
 /// A consumer's verification state: the known decisions, and the position in each partition.
 pub struct RecordVerifier {
     topics: Topics,
@@ -118,8 +114,6 @@ pub struct RecordVerifier {
     streams: BTreeMap<Partition, Stream>,
     /// True if a commits record may arrive after one of a greater height.
     any_order: bool,
-    /// A height and its heads, from a trusted store.
-    trusted_heads: Option<(Height, OutboxHeads)>,
 }
 
 impl RecordVerifier {
@@ -138,7 +132,7 @@ impl RecordVerifier {
         let mut streams: BTreeMap<_, _> = own.into_iter().map(stream).collect();
         streams.extend(from.into_iter().filter(|(partition, _)| *partition != topics.epochs()).map(stream));
         let (heights, heads) = (BTreeMap::new(), OutboxHeads(Default::default()));
-        Self { topics, client, heights, heights_max, heads, streams, any_order: false, trusted_heads: None }
+        Self { topics, client, heights, heights_max, heads, streams, any_order: false }
     }
 
     /// Accepts commits records out of order, for a check of saved topics. A live consumer must not use this
@@ -152,26 +146,6 @@ impl RecordVerifier {
     #[must_use]
     pub const fn topics(&self) -> &Topics {
         &self.topics
-    }
-
-    /// Notes that the commits records up to `height` were consumed earlier, so that retired keys cannot sign a new
-    /// decision for these heights. A node calls this method at startup.
-    pub fn resume_after(&mut self, height: Height) {
-        if let Some(commits) = self.streams.get_mut(&self.topics.commits()) {
-            commits.height = commits.height.max(height);
-        }
-    }
-
-    /// Refuses every record up to `height` whose sequence number is above `heads`. A node that has joined by snapshot
-    /// cannot tell a decision of retired keys from a real one, but its oldest state says where the old records end.
-    pub fn trust_heads(&mut self, height: Height, heads: OutboxHeads) {
-        self.trusted_heads = Some((height, heads));
-    }
-
-    /// Notes the last decision of an epoch, from a trusted store, so that its retired keys can prove no later height and
-    /// no other epoch change. The caller passes the epochs in order. The verifier enters an epoch only through the topic.
-    pub fn trust_end(&mut self, decision: &Decision) {
-        self.client.trust_end(decision);
     }
 
     /// Returns whether the buffer of a partition can take another record.
@@ -192,22 +166,12 @@ impl RecordVerifier {
 
     /// Verifies the buffered records, and returns the records whose status is now known.
     pub fn poll(&mut self, signatures: &dyn SignatureCheck) -> Vec<CheckedRecord> {
-        self.poll_with_store(signatures, &mut |_| None)
-    }
-
-    /// Polls like [`Self::poll`], but takes missing roots from `stored`, and refuses commits records that contradict
-    /// it. For a certified height, `stored` returns the sequence number of its commits record and its decision.
-    pub fn poll_with_store(
-        &mut self,
-        signatures: &dyn SignatureCheck,
-        stored: StoredRoots<'_>,
-    ) -> Vec<CheckedRecord> {
         let mut read = Vec::new();
         let (epochs, commits) = (self.topics.epochs(), self.topics.commits());
         let others = self.streams.keys().copied().filter(|one| *one != epochs && *one != commits);
         let order: Vec<_> = [epochs, commits].into_iter().chain(others).collect();
         for partition in order {
-            while let Some(next) = self.poll_partition(partition, signatures, stored) {
+            while let Some(next) = self.poll_partition(partition, signatures) {
                 read.push(next);
             }
         }
@@ -229,24 +193,21 @@ impl RecordVerifier {
             value,
             expiry: Expiry::Expired,
         });
-        self.poll_partition(partition, signatures, &mut |_| None)
+        self.poll_partition(partition, signatures)
     }
 
     fn poll_partition(
         &mut self,
         partition: Partition,
         signatures: &dyn SignatureCheck,
-        stored: StoredRoots<'_>,
     ) -> Option<CheckedRecord> {
         let front = self.streams.get_mut(&partition)?.waiting.pop_front()?;
         let result = if partition == self.topics.epochs() {
             self.epoch_change(&front.value, signatures)
         } else if partition == self.topics.commits() {
-            self.commit(&front.value, signatures, stored)
-                .map(|proven| self.within_trusted_heads(partition, proven?))
+            self.commit(&front.value, signatures)
         } else {
-            let proven = self.control(partition, &front.value, stored);
-            proven.map(|proven| self.within_trusted_heads(partition, proven?))
+            self.control(partition, &front.value)
         };
         let protocol = self.client.committee().protocol;
         let unproven = || -> Result<_, Refusal> {
@@ -269,21 +230,6 @@ impl RecordVerifier {
         Some(CheckedRecord { partition, offset: front.offset, seq, height, status, value: front.value })
     }
 
-    fn within_trusted_heads(
-        &self,
-        partition: Partition,
-        (seq, height): (u64, Height),
-    ) -> Result<(u64, Height), Refusal> {
-        match &self.trusted_heads {
-            Some((trusted, heads)) if height <= *trusted && seq > partition.head(heads) => {
-                let note =
-                    format!("record {seq} claims height {height}, but was emitted after height {trusted}");
-                Err(Refusal::new(Code::RecordOrder, note))
-            }
-            _ => Ok((seq, height)),
-        }
-    }
-
     fn epoch_change(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verification {
         let epoch_change: EpochChange = match decode_value(value) {
             Ok(epoch_change) => epoch_change,
@@ -295,12 +241,7 @@ impl RecordVerifier {
         Some(entered.map(|()| (seq, height)))
     }
 
-    fn commit(
-        &mut self,
-        value: &[u8],
-        signatures: &dyn SignatureCheck,
-        stored: StoredRoots<'_>,
-    ) -> Verification {
+    fn commit(&mut self, value: &[u8], signatures: &dyn SignatureCheck) -> Verification {
         let record: CommitsRecord = match decode_value(value) {
             Ok(record) => record,
             Err(refusal) => return Some(Err(refusal)),
@@ -325,10 +266,6 @@ impl RecordVerifier {
                 };
                 return Some(if repeated { Ok((seq, height)) } else { Err(late()) });
             }
-            if stored(height).is_some_and(|(_, certified)| certified != *decision) {
-                let note = format!("the store has another decision for height {height}");
-                return Some(Err(Refusal::new(Code::RecordLink, note)));
-            }
             match self.client.prove(decision, &record.decision_proof, signatures) {
                 Ok(_) => {}
                 Err(refusal) if refusal.code == Code::ReceiptEpochUnknown => return None,
@@ -342,7 +279,7 @@ impl RecordVerifier {
         Some(Ok((seq, height)))
     }
 
-    fn control(&self, partition: Partition, value: &[u8], stored: StoredRoots<'_>) -> Verification {
+    fn control(&self, partition: Partition, value: &[u8]) -> Verification {
         let record = match record_from_bytes(value) {
             Ok(record) => record,
             Err(refusal) => return Some(Err(refusal)),
@@ -353,15 +290,8 @@ impl RecordVerifier {
             return Some(Err(Refusal::new(Code::RecordPartition, note)));
         }
         let height = Height::new(record.height);
-        let outbox = match self.heights.get(&height) {
-            Some((_, outbox)) => *outbox,
-            None => match stored(height)? {
-                // Other consumers cannot verify the record before its commits record is on the bus.
-                (seq, decision) if Some(seq) <= self.last(self.topics.commits()) => decision.outbox,
-                _ => return None,
-            },
-        };
-        Some(check_in_outbox(&record, &outbox).map(|()| (leaf.seq, height)))
+        let (_, outbox) = self.heights.get(&height)?;
+        Some(check_in_outbox(&record, outbox).map(|()| (leaf.seq, height)))
     }
 
     /// Returns whether records wait for a proof.
@@ -461,13 +391,11 @@ impl Stream {
 
     fn number(&mut self, seq: u64, height: Height) -> RecordStatus {
         match self.last {
-            Some(last) if seq <= last && !planted(Fault::RepetitionsApplied) => {
+            Some(last) if seq <= last => {
                 self.height = self.height.max(height);
                 RecordStatus::Repeated
             }
-            Some(last) if seq > last.saturating_add(1) && !planted(Fault::TailTrusted) => {
-                RecordStatus::Gap { after: last }
-            }
+            Some(last) if seq > last.saturating_add(1) => RecordStatus::Gap { after: last },
             _ => {
                 (self.last, self.height) = (Some(seq), height);
                 RecordStatus::Next

@@ -6,7 +6,9 @@
 //! node could otherwise hide the content of a verdict or a request.
 
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::{Block, Decision, Heartbeat, HeartbeatStatement, Item, Validator};
+use cybermesh_proto::consensus::{
+    Block, Decision, DecisionCertificate, Heartbeat, HeartbeatStatement, Item, Validator,
+};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Path, verify_inclusion};
@@ -71,6 +73,15 @@ impl ClaimedDecision {
             return Err(mismatch("the decision has another height than requested"));
         }
         Ok(self.decision)
+    }
+
+    /// Returns the certificate that [`Self::check`] verifies, with the decision that it signs.
+    pub(crate) fn certified(&self) -> (Decision, DecisionCertificate) {
+        let certificate = match &self.proof {
+            DecisionProof::Certificate(certificate) => certificate,
+            DecisionProof::History(proof) => &proof.certificate,
+        };
+        (self.top().clone(), certificate.clone())
     }
 
     fn top(&self) -> &Decision {

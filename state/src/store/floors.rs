@@ -37,7 +37,7 @@ pub(super) fn read_mark(db: &Db, key: &[u8], cause: &'static str) -> Result<u64,
 }
 
 impl StateReader {
-    /// The oldest height whose block, certificate and outbound heads are kept.
+    /// The oldest height whose block and certificate are kept.
     #[must_use]
     pub fn oldest(&self) -> Height {
         self.floors.get(Floor::Blocks)

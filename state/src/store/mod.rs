@@ -93,7 +93,7 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     ],
     expiring: &[
         Expiry(UNDO, Floor::Undo, HeightAt::Start),
-        Expiry(HEADS, Floor::Blocks, HeightAt::Start),
+        Expiry(HEADS, Floor::Decisions, HeightAt::Start),
         Expiry(UNINDEXED, Floor::Unindexed, HeightAt::Start),
         Expiry(OUTBOX, Floor::Journal, HeightAt::Start),
         Expiry(INDEX, Floor::Journal, HeightAt::Other(|key| Some(journal::position(key)?.height))),

@@ -2,7 +2,8 @@
 //!
 //! One row per block lists its leaves in order. An entry has a topic, partition, sequence number and hash,
 //! plus either a small inline leaf or the index of the transaction from which the leaf is rebuilt, with the message of
-//! a policy's denial. One row per partition and block maps sequence numbers to heights. The node checks a rebuilt leaf against its hash, so it
+//! a policy's denial. One row per partition and block has the sequence numbers, so that a commit can refuse a gap.
+//! The node checks a rebuilt leaf against its hash, so it
 //! never publishes a wrong item.
 
 use std::collections::BTreeMap;
@@ -11,11 +12,10 @@ use cybermesh_executor::applied::{OutboundBody, OutboundRow};
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::{Digest, Height};
 
-use super::journal::PAGE_MAX;
 use super::{OUTBOX, RUNS, StateReader, keys};
-use crate::bytes::{Reader, number_from, put_bytes, put_varint};
+use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::Batch;
-use crate::error::{StateError, ensure_within};
+use crate::error::StateError;
 use crate::expiry::Floor;
 
 /// An outbox leaf and its position in the chain.
@@ -120,54 +120,6 @@ impl StateReader {
         let damaged = || OUTBOX.damaged(&key, "invalid leaf list");
         let leaves = (0..).zip(Reader::new(&row).list(leaf).ok_or_else(damaged)?);
         Ok(leaves.map(|(position, row)| OutboxLeaf { height, position, row }).collect())
-    }
-
-    /// Returns the first height at or above `height` that has retained outbound leaves.
-    pub fn outbox_from(&self, height: Height) -> Result<Option<Height>, StateError> {
-        let found = self.db.first(&OUTBOX, &keys::at(height.max(self.oldest_journal())), keys::END)?;
-        let Some((key, _)) = found else { return Ok(None) };
-        let number = number_from(&key, 1).ok_or_else(|| OUTBOX.damaged(&key, "invalid height"))?;
-        Ok(Some(Height::new(number)))
-    }
-
-    /// Returns up to `limit` retained leaves of a partition with sequence numbers above `seq`, in order.
-    pub fn outbox_above(
-        &self,
-        topic: u16,
-        partition: u32,
-        seq: u64,
-        limit: usize,
-    ) -> Result<Vec<OutboxLeaf>, StateError> {
-        ensure_within("leaves of the outbox", limit, PAGE_MAX)?;
-        let start = keys::partition(topic, partition);
-        let end = run_key(topic, partition, u64::MAX);
-        let wanted = run_key(topic, partition, seq.saturating_add(2));
-        // The first requested sequence number may be in the middle of a block's range.
-        let first = self.db.last(&RUNS, &start, &wanted)?.map_or(start, |(key, _)| key);
-        let mut found = Vec::new();
-        for row in self.db.scan(&RUNS, &first, &end)? {
-            let (key, row) = row?;
-            let leaves = match self.outbox(run(&key, &row)?.height) {
-                Err(StateError::Pruned { .. }) if found.is_empty() => continue,
-                // The rows of a commit are visible a moment before its head.
-                Err(StateError::Ahead { .. }) => break,
-                leaves => leaves?,
-            };
-            let of_partition = |leaf: &OutboxLeaf| {
-                leaf.row.topic == topic && leaf.row.partition == partition && leaf.row.seq > seq
-            };
-            found.extend(leaves.into_iter().filter(of_partition).take(limit - found.len()));
-            if found.len() == limit {
-                break;
-            }
-        }
-        Ok(found)
-    }
-
-    /// Returns the newest sequence number of a partition, or 0 if it has never had a record.
-    #[must_use]
-    pub fn outbox_head(&self, topic: u16, partition: u32) -> u64 {
-        self.head().seqs.get(&(topic, partition)).copied().unwrap_or(0)
     }
 
     /// Returns the path from a leaf to the outbox root in its block's decision.

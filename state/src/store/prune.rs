@@ -21,7 +21,7 @@ use crate::payload::PayloadStore;
 /// The bounds below which pruning may delete data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Horizon {
-    /// The oldest height whose block and outbound heads must be retained.
+    /// The oldest height whose block must be retained.
     pub blocks: Height,
     /// The oldest height that the undo records must be able to restore.
     pub undo: Height,

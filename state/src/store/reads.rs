@@ -86,9 +86,9 @@ impl StateReader {
     }
 
     /// Returns the newest sequence number of every outbound partition after `height`, including the count of commits
-    /// records. Height 0 has no records, and gives an empty list. The heads are kept as long as the block.
+    /// records. Height 0 has no records, and gives an empty list. The heads are kept as long as the decision.
     pub fn heads(&self, height: Height) -> Result<OutboxHeads, StateError> {
-        self.retained(Floor::Blocks, height, || {
+        self.retained(Floor::Decisions, height, || {
             let Some(decision) = self.decision(height)? else { return Ok(OutboxHeads(List::default())) };
             let key = keys::at(height);
             match decode_canonical::<OutboxHeads>(&self.db.get_required(&HEADS, &key)?) {

@@ -91,7 +91,7 @@ impl StateReader {
     ) -> Result<usize, StateError> {
         let Some(decision) = self.decision(height)? else { return Ok(0) };
         self.header(height)?;
-        if height >= self.oldest() {
+        if height >= self.oldest_journal() {
             self.heads(height)?;
         }
         let below = Height::new(height.get() - 1);

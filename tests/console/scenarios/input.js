@@ -138,8 +138,8 @@ export const tests = {
       return { known: text.split('731').length - 1, unknown: text.split('unknown').length - 1 };
     }
     const [measured, unmeasured] = [await healthWith(731), await healthWith(null)];
-    assert.ok(measured.known >= 5, 'finality p50 and p99, events/s, waiting items and Kafka lag');
-    assert.ok(unmeasured.unknown - measured.unknown >= 5);
+    assert.ok(measured.known >= 4, 'finality p50 and p99, events/s and waiting items');
+    assert.ok(unmeasured.unknown - measured.unknown >= 4);
   },
 
   async '401 opens a form, and the token goes only into the Authorization header'() {
@@ -186,7 +186,7 @@ export const tests = {
     const token = await readerToken();
     const { cluster, tab } = await throughProxy(FORWARDED);
     await tab.load(`#genesis=${cluster.genesis}&token=${token}`);
-    await tab.visit('/kafka');
+    await tab.visit('/health');
     await tab.shows('authz.deny.permission', /permission\W+node\b/);
   },
 

@@ -28,7 +28,7 @@ const COMPLETE = 'The list of rules is proven complete for all tenants.';
 const CONTENT = {
   overview: [/^\d+ rules are in force\.$/m, '4 of 4 validators are online', 'New blocks', 'Top attackers', ATTACKER, 'Top detectors', 'edge-1', 'Silent agents', COMPLETE],
   events: [BYSTANDER, 'edge-1', /Live events: \d+ received since/, 'reported by the node, without proof'],
-  event: [TYPE, ATTACKER, '412 failed logins', 'edge-1', /signed/i, /ordered/i, /applied/i, /certified/i, /^(Written to|Waiting for) Kafka$/m,
+  event: [TYPE, ATTACKER, '412 failed logins', 'edge-1', /signed/i, /ordered/i, /applied/i, /certified/i, /^Outbound records$/m,
     'put the event into a batch', 'the file that cybermesh verify page writes', /This finding weighs [\d.]+ % in the score of/, 'rests on this event'],
   subject: [`ip ${ATTACKER} is blocked for`, 'The rule dates from', 'edge-1', 'edge-2', 'acme', /^Why$/m, /^History$/m,
     COMPLETE],
@@ -36,8 +36,7 @@ const CONTENT = {
   block: [TYPE, ATTACKER, 'edge-1'],
   rules: [ATTACKER, DENIED, REASON, COMPLETE],
   validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step', /Protocol version \d+ is active/, /protocol 17/],
-  kafka: [/The bridge of this node (writes|is ready)/, 'ai.anomalies.v1', 'control.events.v1', 'event.unsigned', /Kafka has (at least )?\d+ dead letters/, 'cannot be retried', 'cybermesh dlq retry --all --code '],
-  health: [/disk/i, '4 of 4', '3 are needed', /Events per second since [\d-]+ \d\d:\d\d UTC/, /finality/i, /Kafka/, 'Result'],
+  health: [/disk/i, '4 of 4', '3 are needed', /Events per second since [\d-]+ \d\d:\d\d UTC/, /finality/i, 'Result'],
 };
 
 function pageTest(name) {
@@ -45,7 +44,6 @@ function pageTest(name) {
     const { cluster, event } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
     if (name === 'events') await cluster.send({ entity_value: BYSTANDER, severity_id: 2, confidence_bp: 100 });
-    if (name === 'kafka') await eventually(async () => assert.equal((await cluster.get('/v1/kafka')).dead_letters.length, 2));
     await tab.visit(routes(event)[name]);
     await tab.settled(name);
     await tab.shows(...CONTENT[name]);
@@ -65,12 +63,12 @@ function pageTest(name) {
 export const tests = {
   ...Object.fromEntries(Object.keys(CONTENT).map((name) => [`${name} shows its data and is accessible`, pageTest(name)])),
 
-  async 'a written event says so'() {
+  async 'an event names its outbound records'() {
     const { cluster, event } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => {
       await tab.visit(`/event/${event.id}`);
-      assert.match(await tab.text(), /^Written to Kafka$/m);
+      assert.match(await tab.text(), /^Outbound records$/m);
     });
     assert.deepEqual(await tab.page.locator('h1 code').allInnerTexts(), [TYPE, `ip ${ATTACKER}`]);
   },

@@ -39,7 +39,6 @@ class Cluster {
     const endpoints = JSON.parse(readFileSync(join(folder, 'endpoints.json'), 'utf8'));
     this.folder = folder;
     this.genesis = endpoints.genesis;
-    this.brokers = endpoints.brokers;
     this.names = endpoints.nodes.map((node) => node.name);
     /** The HTTP address of node-1. */
     this.origin = `http://${endpoints.nodes[0].http.replace('http://', '')}`;

@@ -1,9 +1,6 @@
 // The cluster that most tests share, with known data on every page.
 
 import assert from 'node:assert/strict';
-import { execFileSync } from 'node:child_process';
-import { readFileSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
 import { devCluster } from './cluster.js';
 import { eventually, lazy } from './wait.js';
 
@@ -18,13 +15,6 @@ export const REASON = 'seen in the sandbox';
 export const BYSTANDER = '192.0.2.44';
 export const OTHER_TYPE = 'Anomaly.PortScan.v1';
 
-const PRODUCE = `
-import sys, confluent_kafka
-producer = confluent_kafka.Producer({"bootstrap.servers": sys.argv[1]})
-for value in sys.argv[2:]:
-    producer.produce("ai.anomalies.v1", bytes.fromhex(value))
-sys.exit(producer.flush(60))`;
-
 export const shared = lazy(async () => {
   const cluster = await devCluster();
   const firstValidators = await eventually(() => cluster.get('/v1/validators?proof=true'));
@@ -33,12 +23,6 @@ export const shared = lazy(async () => {
   await cluster.send(attack, 'edge-2');
   const otherEvent = await cluster.send({ type: OTHER_TYPE, entity_value: BYSTANDER, severity_id: 2 });
   await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--ttl', '12h');
-  // Unsigned records become dead letters. So does an event for another network, which is readable and can be retried.
-  const [draft, foreign] = ['foreign.json', 'foreign.bin'].map((name) => join(cluster.folder, name));
-  writeFileSync(draft, JSON.stringify({ type: TYPE, network: 'other', tenant: 'acme', seq: 900, entity_kind: 'ip', entity_value: '192.0.2.250' }));
-  await cluster.ask('event', 'sign', draft, '--key', 'producers/edge-2.key', '--out', foreign);
-  const records = [Buffer.from('{"class_uid":2004}'), Buffer.from('{"class_uid":2005}'), readFileSync(foreign)];
-  execFileSync(process.env.PY, ['-c', PRODUCE, cluster.brokers.join(','), ...records.map((record) => record.toString('hex'))]);
   await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));
   return { cluster, event, otherEvent, firstValidators };
 });
@@ -58,7 +42,6 @@ export function routes(event) {
     policies: '/policies',
     audit: '/audit',
     validators: '/validators',
-    kafka: '/kafka',
     health: '/health',
   };
 }

@@ -48,7 +48,12 @@ def bad_lines_are_named_and_use_no_number() -> None:
 def the_json_topic_drops_no_mistake_silently() -> None:
     lines = finding("198.51.100.25", severity_id=5, tenant="other") + '{"data_base64":""}\n'
     run([*KCAT, "-P", "-t", "ai.anomalies.json"], input=lines)
-    assert_equal(run([*KCAT, "-C", "-t", "ai.anomalies.json.dlq", "-c", "2"]), lines)
+
+    def dlq(*arguments) -> dict:
+        return json.loads(run([*COMPOSE, "run", "--rm", "-T", "gateway", "dlq", *arguments, "--data", "/srv/client/producers", "--output", "json"]))
+
+    letters = until("both dead letters", lambda: len(found := dlq("list")["dead_letters"]) == 2 and found)
+    assert_equal(sorted(dlq("show", letter["name"])["record"] for letter in letters), sorted(lines.splitlines()))
 
 
 def a_line_is_signed_before_the_input_ends() -> None:
@@ -114,10 +119,13 @@ def reflection_knows_events_and_the_details_of_errors() -> None:
     assert_in('"reason": ', run(["sh", "-c", invalid], (67,)), "the error")
 
 
-def a_bridge_without_its_node_is_not_healthy() -> None:
+def a_bridge_is_healthy_until_it_reaches_too_few_nodes() -> None:
     health = [*COMPOSE, "exec", "bridge-3", "cybermesh", "health", "--metrics", "127.0.0.1:7403"]
     run(health)
     run([*COMPOSE, "kill", "node-3"])
+    until("the passed check", lambda: run(health, (0, 3)))
+    for node in ("node-2", "node-4"):
+        run([*COMPOSE, "kill", node])
     until("the failed check", lambda: not run(health, (0, 3)))
 
 
@@ -131,6 +139,6 @@ CHECKS = (
     the_gateway_names_a_missing_policy_and_a_wrong_token,
     protoc_names_each_field_of_the_type_in_the_header,
     reflection_knows_events_and_the_details_of_errors,
-    a_bridge_without_its_node_is_not_healthy,
+    a_bridge_is_healthy_until_it_reaches_too_few_nodes,
 )
 sys.exit(run_checks(CHECKS))

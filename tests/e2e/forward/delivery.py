@@ -90,7 +90,7 @@ def two_processes(setup: Setup) -> str:
 
 
 def dead_letters(setup: Setup) -> str:
-    """An endpoint refuses one record. The others pass, and `forward retry` sends that record later."""
+    """An endpoint refuses one record. The others pass, and `dlq retry` sends that record later."""
     cluster, http, poison = setup.cluster, setup.http, token_hex(8)
     http.refused[poison] = 422
     events = [cluster.sign(), cluster.sign(data={"text": poison}), cluster.sign()]
@@ -105,10 +105,11 @@ def dead_letters(setup: Setup) -> str:
     assert_equal([one["id"] for one in forwarder.dead_letters("dead")], [refused], "dead letters")
     assert_in("422", forwarder.dead_letters("dead")[0]["reason"], "the reason")
     http.refused.clear()
-    run([setup.program, "forward", "retry", "dead", *forwarder.files], env=cluster.env)
+    assert_in("422", cluster.cli("dlq", "show", f"dead.dead/{refused}", "--data", forwarder.data)["because"], "dlq show")
+    run([setup.program, "dlq", "retry", "--all", "--data", forwarder.data, "--sinks", forwarder.config])
     assert_equal(http.entries("dead")[-1][1]["event"]["data"], {"text": poison}, "the record after the retry")
     assert_equal(forwarder.dead_letters("dead"), [], "dead letters after the retry")
-    return f"record {refused} became a dead letter, and `forward retry` delivered it"
+    return f"record {refused} became a dead letter, and `dlq retry` delivered it"
 
 
 def rejections(setup: Setup) -> str:

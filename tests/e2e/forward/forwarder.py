@@ -101,8 +101,12 @@ class Forwarder(Logged):
             self.until(f"{sink} at height {height}", lambda: self.metrics("height").get(sink, 0) >= height)
 
     def dead_letters(self, sink: str) -> list:
-        path = self.data / f"{sink}.dead"
-        return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+        return dead_letters_in(self.data / f"{sink}.dead")
+
+
+def dead_letters_in(path) -> list:
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return [line for line in map(json.loads, lines) if "id" in line]
 
 
 def assert_delivered(cluster: Cluster, system, name: str, height: int) -> int:

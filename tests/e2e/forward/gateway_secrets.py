@@ -60,11 +60,12 @@ def gateway_secrets(setup: Setup) -> str:
 
     with ExitStack() as stack:
         cluster = Cluster(setup.program, setup.root / "secrets", setup.logs, stack, init=("--broker", kafka.brokers, "--partitions", 1))
+        bridge_home = {"CYBERMESH_HOME": str(cluster.home / "bridge-1")}
+        stack.enter_context(Logged(setup.logs / "secrets-bridge.log", [setup.program, "bridge"], env=bridge_home))
         reader, config, store = cluster.home / "soc.key", cluster.home / "gateway.toml", cluster.home / "producers/persons"
         cluster.cli("keys", "create", reader, "--role", "reader", "--open-keys", "--periods", 2)
         cluster.cli("reader", "set", "soc", f"{reader}.pub", "--tenant", "acme", *cluster.administrators)
-        to = 'to = "ai.anomalies.v1"'
-        sources = [f'redis = "secret"\n{SECRET}', f'topic = "detector-secret"\n{to}\n{SECRET}', f'topic = "detector-clear"\n{to}']
+        sources = [f'redis = "secret"\n{SECRET}', f'topic = "detector-secret"\n{SECRET}', 'topic = "detector-clear"']
         tables = "".join(f"[[source]]\nnumber = {number}\n{source}\n{MAPPING}" for number, source in enumerate(sources))
         config.write_text(f'network = "cybermesh"\ntenant = "acme"\nredis = "{setup.redis.url}"\n{tables}')
         sent = [json.dumps({"ip": f"11.9.0.{host}", "user": name, "text": marker}) for host in (1, 2)]
@@ -84,7 +85,7 @@ def gateway_secrets(setup: Setup) -> str:
         assert_equal(cluster.cli("dlq", "retry", "--all", "--config", config)["without_record"][:2], "2:", "skipped dead letters")
         cluster.cli("person", "erase", name, "--persons", store)
         cluster.cli("snapshot", "save", cluster.home / "state.snapshot")
-        wanted = [*(f"secrets/{node}/" for node in cluster.names), "/data/ai.anomalies.v1-0/", "/data/control.events.v1-0/"]
+        wanted = [*(f"secrets/{node}/" for node in cluster.names), "/data/control.events.v1-0/"]
         until("the control is everywhere", lambda: (found := " ".join(places(control))) and all(part in found for part in wanted))
         assert_equal(places(marker) | places(name), set(), "the places with the marker or the name")
         return f"marker and name are nowhere; the control is in {len(places(control))} files and topics"

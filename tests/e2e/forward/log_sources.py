@@ -10,7 +10,7 @@ from base64 import b64decode
 from pathlib import Path
 from secrets import token_hex
 
-from forwarder import Logged, Setup
+from forwarder import Logged, Setup, dead_letters_in
 from sources import applied_numbers, new_gateway
 from support import SHORT, Process, assert_equal, assert_in, assert_same_list, run, until
 
@@ -93,9 +93,9 @@ def gateway_file(setup: Setup) -> str:
         gateway.stop(signal.SIGTERM)
     assert_same_list(applied_numbers(setup, kind, events.first), list(range(rounds * size + 1)), "numbers in the applied events")
     assert_equal(gateway.logged("gateway_lines_lost") + gateway.logged("gateway_numbers_skipped"), [], "warnings")
-    dead = [json.loads(line) for line in Path(f"{state}.dlq").read_text().splitlines()]
-    found = {(one["file"], one["offset"], one["code"], one["line"]) for one in dead}
-    assert_equal(found, {(str(path), offset, "event.malformed", "no JSON")}, "dead letters")
+    dead = dead_letters_in(Path(f"{state}.dead"))
+    found = {(one["place"], one["code"], one["record"]) for one in dead}
+    assert_equal(found, {(f"{path}@{offset}", "event.malformed", "no JSON")}, "dead letters")
     return f"{rounds * size + 1} lines, {rounds} rotations, {rounds} kills ({open_batches} within a batch): one event each"
 
 
@@ -179,7 +179,7 @@ def gateway_journal_secrets(setup: Setup) -> str:
     opened = cluster.cli("event", "why", event["id"], "--reader-key", key, "--persons", store)
     assert_equal((opened["person"], json.loads(opened["payload"])["MESSAGE"]), (name, f"{name} from 11.7.0.2 {marker}"), "the event")
     [sent] = events.found()
-    texts = [json.dumps(sent).encode(), b64decode(sent["payload"]), *map(Path.read_bytes, (gateway.log, folder / "state", folder / "state.dlq"))]
+    texts = [json.dumps(sent).encode(), b64decode(sent["payload"]), *map(Path.read_bytes, (gateway.log, folder / "state", folder / "state.dead"))]
     assert_equal([text for text in texts if marker.encode() in text or name.encode() in text], [], "clear text")
     return "waited for the reader; the event decrypts, and no file of the gateway has the entry or the name"
 

@@ -9,7 +9,7 @@ from itertools import islice
 from urllib.error import HTTPError
 from urllib.request import Request
 
-from forwarder import Logged, Setup
+from forwarder import Logged, Setup, dead_letters_in
 from support import SHORT, TIMEOUT_S, assert_equal, assert_in, assert_same_list, free_port, open_url
 from validators import EVENTS
 
@@ -38,6 +38,12 @@ def new_gateway(setup: Setup, producer: str, suffix: str = "", number: int = 0, 
     config.write_text(SETTINGS.format(number=number, top=top, **settings))
     command = [setup.program, "gateway", "--config", config, "--key", key]
     return Logged(setup.logs / f"{producer}{suffix}.log", command, env=setup.cluster.env)
+
+
+def dead_entries(setup: Setup, stream: str) -> list:
+    """Returns the place and the code of each dead letter of a Redis stream."""
+    letters = [letter for path in setup.cluster.home.glob("producers/*.dead") for letter in dead_letters_in(path)]
+    return [(letter["place"], letter["code"]) for letter in letters if letter["place"].startswith(f"{stream}#")]
 
 
 def applied_numbers(setup: Setup, kind: str, first: int) -> list:
@@ -117,13 +123,12 @@ def gateway_redis(setup: Setup) -> str:
         gateway.until("the last entry", lambda: (client.get(position) or "").startswith(f"{last} "))
         gateway.stop(signal.SIGTERM)
     assert_same_list(applied_numbers(setup, kind, first), list(range(kills * size)), "numbers in the applied events")
-    dead = [fields for _, fields in client.xrange("inbound.dlq")]
-    assert_equal([(one["cybermesh.entry"], one["cybermesh.code"]) for one in dead], [(invalid, "event.malformed")], "inbound.dlq")
-    return f"{kills * size} entries, {kills} kills: one event each; one entry in inbound.dlq"
+    assert_equal(dead_entries(setup, "inbound"), [(f"inbound#{invalid}", "event.malformed")], "dead letters")
+    return f"{kills * size} entries, {kills} kills: one event each; one dead letter"
 
 
 def gateway_retry(setup: Setup) -> str:
-    """`dlq` lists and shows the dead letters of a stream, and moves each back once after the mapping is corrected."""
+    """`dlq` lists and shows the dead letters of a stream, and retries each once after the mapping is corrected."""
     cluster, client, kind, size = setup.cluster, setup.redis.client, "Scan.Retried.v1", 300
     first, config = cluster.load(1), setup.root / "gateway-2retry.toml"
     records = [json.dumps({"ip": "11.6.0.1", "layer": "top", "number": number}) for number in range(size)]
@@ -132,19 +137,20 @@ def gateway_retry(setup: Setup) -> str:
     top, source = f'redis = "{setup.redis.url}"', 'redis = "retried"\nbegin = "oldest"'
 
     def dlq(*arguments) -> dict:
-        return cluster.cli("dlq", *arguments, "--config", config)
+        return cluster.cli("dlq", *arguments, "--topic", "gateway-2.key.77.dead")
 
     with new_gateway(setup, "gateway-2", "retry", number=77, top=top, source=source, kind=kind) as gateway:
-        gateway.until("the dead letters", lambda: client.xlen("retried.dlq") == size)
+        gateway.until("the dead letters", lambda: len(dead_entries(setup, "retried")) == size)
+        file = cluster.home / "producers/gateway-2.key.77.dead"
+        gateway.until("their confirmation", lambda: file.read_text().count(dead_letters_in(file)[-1]["id"]) == 2)
         gateway.stop(signal.SIGTERM)
-        listed = dlq("list", "--topic", "retried")
+        listed = dlq("list")
         assert_equal(listed["result"], f"{size} dead letters", "the list")
         assert_in(dlq("show", listed["dead_letters"][0]["name"])["record"], records, "the record")
         config.write_text(config.read_text().replace('"${record.?layer.orValue(0)}"', "0"))
-        results = [dlq("retry", "--all", "--topic", "retried")["result"] for _ in range(2)]
+        gateway.start()
+        results = [dlq("retry", "--all")["result"] for _ in range(2)]
         assert_equal(results, [f"records written again: {count}" for count in (size, 0)], "two retries")
-        last, position = client.xrevrange("retried", count=1)[0][0], "cybermesh:gateway:cybermesh-gateway:retried"
-        gateway.start().until("the last entry", lambda: (client.get(position) or "").startswith(f"{last} "))
     assert_same_list(applied_numbers(setup, kind, first), list(range(size)), "numbers in the applied events")
     return f"{size} dead letters became one event each"
 
@@ -181,7 +187,7 @@ def gateway_pair(setup: Setup) -> str:
         client.delete(position)
         finish(lower)
     assert_same_list(applied_numbers(setup, kind, first), list(range(size + 1)), "numbers in the applied events")
-    assert_equal(client.xrange("shared.dlq"), [], "shared.dlq")
+    assert_equal(dead_entries(setup, "shared"), [], "dead letters")
     return f"{size} entries, two processes: each applied once; gateway_retry for lower IDs, and the remedy works"
 
 
@@ -203,7 +209,7 @@ def gateway_undecided(setup: Setup) -> str:
                 node.child.send_signal(signal.SIGSTOP)
             entry = client.xadd("waiting", {"json": '{"ip": "11.5.0.1"}'})
             gateway.until("the reserved number", lambda: f"{entry} " in client.get(key))
-            gateway.wait_for_log("gateway_retry")
+            gateway.wait_for_log("node_failed")
             assert_equal(position(), "0-0", "the position without a quorum")
         finally:
             gateway.stop()

@@ -44,7 +44,6 @@ preset = "suricata"
 
 [[source]]
 topic = "alerts"
-to = "ai.anomalies.v1"
 number = 22
 preset = "suricata"
 begin = "oldest"

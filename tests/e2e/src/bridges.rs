@@ -1,72 +1,124 @@
-//! Finds the bridges of a cluster and waits for their work, through `/proc` and the nodes' metrics.
+//! Inspects the bridges of a cluster through their metrics and logs, and waits for their work.
 
-use std::fs;
-
+use cybermesh_ingest::kafka::Reader;
 use rustix::process::Signal;
 
-use crate::operator::{lag, metric, signal_process};
-use crate::{TestCluster, TestError};
+use crate::operator::get;
+use crate::{TestCluster, TestError, broker};
 
-/// The metric that is 1 while a node's bridge reports.
-pub(crate) const UP: &str = "cybermesh_bus_bridge_up";
-/// The metric of the certified records that a node's bridge has not seen on Kafka.
-pub(crate) const UNPUBLISHED: &str = "cybermesh_bus_unpublished_records";
-/// The metric of the records that Kafka may lack, and that a joined node has still to fetch.
-pub(crate) const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
-/// The metric that is 1 while a node's bridge writes the records.
-const LEADS: &str = "cybermesh_bus_leads";
+/// The default of `--group`.
+pub(crate) const SHARED_GROUP: &str = "cybermesh";
+/// The metric of the source records that wait, for each partition that a bridge holds.
+pub(crate) const LAG: &str = "cybermesh_bridge_lag_records";
+/// The source topics.
+pub(crate) const SOURCES: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
 
-/// Returns the ids of the children of a process. A node has no child but its bridge.
-pub(crate) fn children(parent: u32) -> Vec<u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter(|pid| parent_of(*pid) == Some(parent)).collect()
+/// Returns the name of a consumer group. The direction is `in` or `out`.
+pub(crate) fn group(cluster: &TestCluster, name: &str, direction: &str) -> String {
+    format!("{name}.{direction}.{:.8}", cluster.local.chain.to_string())
 }
 
-fn parent_of(pid: u32) -> Option<u32> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+/// Returns the indexes of the running bridges.
+pub(crate) fn running(cluster: &TestCluster) -> impl Iterator<Item = usize> {
+    (0..cluster.n()).filter(|index| cluster.local.bridges[*index].pid().is_some())
 }
 
-/// Returns the process id of a node's bridge.
-pub(crate) fn pid(cluster: &TestCluster, index: usize) -> Option<u32> {
-    children(cluster.local.nodes.get(index)?.pid()?).pop()
+/// Returns the process ids of the running bridges.
+pub(crate) fn pids(cluster: &TestCluster) -> impl Iterator<Item = u32> {
+    cluster.local.bridges.iter().filter_map(|bridge| bridge.pid())
 }
 
-/// Sends a signal to a node's bridge.
-pub(crate) fn signal(cluster: &TestCluster, index: usize, signal: Signal) -> Result<(), TestError> {
-    let missing = || TestError::Violation(format!("{} has no bridge", cluster.name(index)));
-    signal_process(pid(cluster, index).ok_or_else(missing)?, signal)
+/// Sends a signal to all running bridges.
+pub(crate) fn signal_all(cluster: &TestCluster, signal: Signal) -> Result<(), TestError> {
+    Ok(cluster.local.bridges.iter().try_for_each(|bridge| bridge.signal(signal))?)
 }
 
-/// Returns the running nodes on which a gauge is 1.
-async fn nodes_with(cluster: &TestCluster, gauge: &str) -> Vec<usize> {
-    let mut nodes = Vec::new();
-    for index in cluster.running() {
-        if matches!(metric(cluster, index, gauge).await, Ok(1)) {
-            nodes.push(index);
+/// Sets an option for the next starts of a bridge that has run before.
+pub(crate) fn set_option(cluster: &mut TestCluster, index: usize, name: &str, value: &str) {
+    let arguments = &mut cluster.local.bridges[index].arguments;
+    arguments.retain(|argument| !argument.starts_with(name));
+    arguments.push(format!("{name}={value}"));
+}
+
+/// Returns the lines of all bridges' logs that contain `what`.
+pub(crate) fn log_lines(cluster: &TestCluster, what: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for bridge in &cluster.local.bridges {
+        let log = std::fs::read_to_string(bridge.log_file()).unwrap_or_default();
+        lines.extend(log.lines().filter(|line| line.contains(what)).map(str::to_owned));
+    }
+    lines
+}
+
+/// Waits until a bridge has logged `what`, and returns the line.
+pub(crate) async fn await_log(cluster: &mut TestCluster, what: &str) -> Result<String, TestError> {
+    cluster
+        .until(&format!("a bridge logs: {what}"), async |cluster| !log_lines(cluster, what).is_empty())
+        .await?;
+    Ok(log_lines(cluster, what).pop().unwrap_or_default())
+}
+
+/// Returns the whole parts of a bridge's series that begin with `prefix`. The bridge must not be frozen.
+pub(crate) async fn series(cluster: &TestCluster, index: usize, prefix: &str) -> Vec<u64> {
+    let mut values = Vec::new();
+    let Ok(mut lines) = get(cluster.local.bridges[index].metrics, "/metrics").await else { return values };
+    while let Ok(Some(line)) = lines.next_line().await {
+        if line.starts_with(prefix)
+            && let Some((_, value)) = line.rsplit_once(' ')
+        {
+            values.extend(value.split('.').next().and_then(|whole| whole.parse::<u64>().ok()));
         }
     }
-    nodes
+    values
 }
 
-/// Waits until every running node hears from its bridge.
-pub(crate) async fn await_up(cluster: &mut TestCluster) -> Result<(), TestError> {
-    let all_up =
-        async |cluster: &TestCluster| nodes_with(cluster, UP).await.len() == cluster.running().count();
-    cluster.until("all bridges are up", all_up).await
-}
-
-/// Returns the node whose bridge writes the records, if there is exactly one.
-pub(crate) async fn writer(cluster: &TestCluster) -> Option<usize> {
-    match nodes_with(cluster, LEADS).await.as_slice() {
-        [index] => Some(*index),
-        _ => None,
+/// Adds up the [`series`] of all running bridges.
+pub(crate) async fn total(cluster: &TestCluster, prefix: &str) -> u64 {
+    let mut total = 0;
+    for index in running(cluster) {
+        total += series(cluster, index, prefix).await.iter().sum::<u64>();
     }
+    total
 }
 
-/// Waits until exactly one bridge writes, and returns its node. A bridge takes over only when a record is missing, so
-/// the caller provides a load.
+/// Waits until a [`total`] is at least `least`.
+pub(crate) async fn await_total(
+    cluster: &mut TestCluster,
+    prefix: &str,
+    least: u64,
+) -> Result<(), TestError> {
+    cluster
+        .until(&format!("{prefix} reaches {least}"), async |cluster| total(cluster, prefix).await >= least)
+        .await
+}
+
+/// Waits until the running bridges have counted `least` resets with this cause.
+pub(crate) async fn await_resets(
+    cluster: &mut TestCluster,
+    cause: &str,
+    least: u64,
+) -> Result<(), TestError> {
+    await_total(cluster, &format!("cybermesh_bridge_resets_total{{cause=\"{cause}\"}}"), least).await
+}
+
+/// Waits until every running bridge is a member of both its groups.
+pub(crate) async fn await_ready(cluster: &mut TestCluster) -> Result<(), TestError> {
+    let bridges = running(cluster).count() as u64;
+    await_total(cluster, "cybermesh_bridge_ready", bridges).await
+}
+
+/// Returns the bridge that writes the records, if there is exactly one.
+async fn writer(cluster: &TestCluster) -> Option<usize> {
+    let mut writers = Vec::new();
+    for index in running(cluster) {
+        if series(cluster, index, "cybermesh_bridge_writer").await == [1] {
+            writers.push(index);
+        }
+    }
+    if let [index] = writers[..] { Some(index) } else { None }
+}
+
+/// Waits until exactly one bridge writes, and returns its index.
 pub(crate) async fn await_writer(cluster: &mut TestCluster) -> Result<usize, TestError> {
     let mut found = None;
     cluster
@@ -78,19 +130,21 @@ pub(crate) async fn await_writer(cluster: &mut TestCluster) -> Result<usize, Tes
     Ok(found.unwrap_or_default())
 }
 
-/// Waits until every bridge has finished at least `events` source records and has seen all records on Kafka, and
-/// no node depends on another for a record.
-pub(crate) async fn await_bus(cluster: &mut TestCluster, events: u64) -> Result<(), TestError> {
-    for index in 0..cluster.n() {
-        let is_done = async |cluster: &TestCluster| {
-            let read = async |name| metric(cluster, index, name).await.ok();
-            read(UP).await == Some(1)
-                && read("cybermesh_bus_source_read").await >= Some(events)
-                && lag(cluster).await.is_ok_and(|lag| lag == 0)
-                && read(UNPUBLISHED).await == Some(0)
-                && read(MISSING_RECORDS).await == Some(0)
-        };
-        cluster.until("all events are read and all records are published", is_done).await?;
+/// Waits until the shared group has finished all stored source records, and has then written all decided heights.
+pub(crate) async fn await_bus(cluster: &mut TestCluster) -> Result<(), TestError> {
+    await_ready(cluster).await?;
+    let connection = cluster.brokers.as_ref().ok_or_else(broker::missing)?;
+    let reader = Reader::new(connection, "cybermesh-e2e", false).map_err(std::io::Error::other)?;
+    let mut records = 0;
+    for topic in SOURCES {
+        records += broker::ends(&reader, topic)?.values().sum::<u64>();
     }
-    Ok(())
+    await_total(cluster, "cybermesh_bridge_offset", records).await?;
+
+    let height = cluster.height().await;
+    let has_written = async |cluster: &TestCluster| {
+        let Some(writer) = writer(cluster).await else { return false };
+        series(cluster, writer, "cybermesh_forward_height").await.pop() >= Some(height)
+    };
+    cluster.until("all decided heights are written", has_written).await
 }

@@ -1,8 +1,12 @@
 //! Controls the broker that `scripts/kafka.sh run` has started for this process.
 
+use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
-use cybermesh_ingest::kafka::{Connection, Sender, TopicPartition};
+use cybermesh_ingest::kafka::{Committed, Connection, Reader, Sender, TopicPartition};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
+use rdkafka::error::KafkaResult;
+use rdkafka::{Offset, TopicPartitionList};
 
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
@@ -33,7 +37,7 @@ pub(crate) fn pid() -> Result<u32, TestError> {
     Ok(std::fs::read_to_string(format!("{folder}/pid"))?.trim().parse().map_err(std::io::Error::other)?)
 }
 
-/// Adds or removes an ACL for all nodes.
+/// Adds or removes an ACL for all bridges.
 pub(crate) fn acls(cluster: &TestCluster, action: &str, acl: &[&str]) -> Result<(), TestError> {
     let mut arguments: Vec<_> =
         [action, "--force"].into_iter().chain(acl.iter().copied()).map(str::to_owned).collect();
@@ -66,4 +70,50 @@ pub(crate) fn write(
     values: Vec<(TopicPartition, Vec<u8>)>,
 ) -> Result<(), TestError> {
     Ok(Sender::new(connection).and_then(|sender| sender.write_all(&values)).map_err(std::io::Error::other)?)
+}
+
+/// Returns the end of each partition of a topic.
+pub(crate) fn ends(reader: &Reader, topic: &str) -> Result<BTreeMap<TopicPartition, u64>, TestError> {
+    let mut ends = BTreeMap::new();
+    for partition in reader.partitions(topic).map_err(std::io::Error::other)? {
+        let tp = TopicPartition { topic: topic.to_owned(), partition };
+        let (_, end) = reader.watermarks(&tp).map_err(std::io::Error::other)?;
+        ends.insert(tp, end);
+    }
+    Ok(ends)
+}
+
+/// Stores an offset from outside a group. The broker refuses the offset while the group has members.
+pub(crate) fn commit(
+    connection: &Connection,
+    group: &str,
+    tp: &TopicPartition,
+    place: &Committed,
+) -> KafkaResult<()> {
+    // The session timeout also limits the search for the group's coordinator.
+    let consumer: BaseConsumer =
+        connection.consumer(group, false).set("session.timeout.ms", "6000").create()?;
+    let mut list = TopicPartitionList::new();
+    let mut entry = list.add_partition(&tp.topic, tp.partition.cast_signed());
+    entry.set_offset(Offset::Offset(place.offset.cast_signed()))?;
+    if !place.metadata.is_empty() {
+        entry.set_metadata(&place.metadata);
+    }
+    consumer.commit(&list, CommitMode::Sync)
+}
+
+/// Returns the lag of each partition of a group, as `kafka-consumer-groups` prints it.
+pub(crate) fn described_lags(connection: &Connection, group: &str) -> Result<Vec<u64>, TestError> {
+    let jars = Command::new(std::env::var("KAFKA_SCRIPT").map_err(|_| missing())?).arg("fetch").output()?;
+    let described = Command::new("java")
+        .args(["-cp", &format!("{}/*", String::from_utf8_lossy(&jars.stdout).trim())])
+        .arg("org.apache.kafka.tools.consumer.group.ConsumerGroupCommand")
+        .args(["--bootstrap-server", &connection.bootstrap, "--describe", "--group", group])
+        .output()?;
+    ensure(described.status.success(), || String::from_utf8_lossy(&described.stderr).into_owned())?;
+
+    // The columns are GROUP, TOPIC, PARTITION, CURRENT-OFFSET, LOG-END-OFFSET and LAG.
+    let table = String::from_utf8_lossy(&described.stdout);
+    let rows = table.lines().filter(|line| line.starts_with(group));
+    Ok(rows.filter_map(|row| row.split_whitespace().nth(5)?.parse().ok()).collect())
 }

@@ -12,8 +12,7 @@ use std::thread::spawn;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_support::until;
 
-use crate::operator::edit_node_settings;
-use crate::{TestCluster, TestError, broker};
+use crate::{TestCluster, TestError, bridges, broker};
 
 /// One in this many answers is corrupted. The intact answers let a client get as far as its fetches and writes.
 const CORRUPTION_PERIOD: u64 = 10;
@@ -34,22 +33,19 @@ pub(crate) struct BrokerProxy {
 }
 
 impl BrokerProxy {
-    /// Restarts the cluster with one proxy for each node.
-    pub(crate) async fn for_each_node(cluster: &mut TestCluster) -> Result<Vec<Arc<Self>>, TestError> {
+    /// Gives each bridge a proxy, from its next start on.
+    pub(crate) fn for_each_bridge(cluster: &mut TestCluster) -> Result<Vec<Arc<Self>>, TestError> {
         let bootstrap = cluster.brokers.clone().ok_or_else(broker::missing)?.bootstrap;
         let broker = bootstrap.parse().map_err(io::Error::other)?;
-        cluster.kill_all()?;
         let mut proxies = Vec::new();
         for index in 0..cluster.n() {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-            edit_node_settings(cluster, index, &bootstrap, &listener.local_addr()?.to_string())?;
+            bridges::set_option(cluster, index, "--broker", &listener.local_addr()?.to_string());
             let proxy = Arc::new(Self::default());
             proxies.push(Arc::clone(&proxy));
             let seed = cluster.random_below(u64::MAX);
             spawn(move || proxy.serve(&listener, broker, Rng::chacha(seed)));
         }
-        cluster.start_all()?;
-        cluster.ready().await?;
         Ok(proxies)
     }
 

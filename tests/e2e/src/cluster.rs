@@ -1,12 +1,13 @@
-//! A local cluster of node processes that scenarios can start, kill and inspect.
+//! A local cluster of nodes and bridges that scenarios can start, kill and inspect.
 //!
-//! Every wait has a timeout, and fails as soon as a node exits unexpectedly.
+//! Every wait has a timeout, and fails as soon as a process exits unexpectedly.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cybermesh::local::LocalNode;
+use cybermesh::local::{LocalBridge, bridge_clients};
 use cybermesh::produce::{Producer, SignatureMode};
 use cybermesh_api::pb;
 use cybermesh_client::Client;
@@ -18,6 +19,7 @@ use cybermesh_server::home::{ClusterPlan, NodePlan, ProducerPlan, open_keys};
 use cybermesh_service::SetupError;
 pub use cybermesh_support::TIMEOUT;
 use cybermesh_support::Wait;
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::TestError;
@@ -29,17 +31,12 @@ use crate::statements::Statements;
 /// The `network` field of all test events.
 const NETWORK: &str = "cybermesh";
 
-/// The log filter under which bridges log their steps, and nodes their certified heights.
-const LOG_LEVEL: (&str, &str) =
-    ("log.level", "info,cybermesh_ingest=debug,cybermesh_engine::consensus=debug");
+/// The log filter under which nodes log their certified heights.
+const LOG_LEVEL: (&str, &str) = ("log.level", "info,cybermesh_engine::consensus=debug");
 /// The tenant of all test producers.
 pub(crate) const TENANT: &str = "acme";
-/// The file in a node's home that contains its Kafka password.
-pub(crate) const PASSWORD_FILE: &str = "kafka.password";
-/// The start of the Kafka user setting in `config.toml`.
-const USER: &str = r#""sasl.username" = "#;
-/// The librdkafka property for the password.
-const SASL_PASSWORD: &str = "sasl.password";
+/// The file in a bridge's folder with the settings of its Kafka clients.
+pub(crate) const KAFKA_SETTINGS: &str = "kafka.settings";
 /// The file in which a node captures the messages of its peers.
 pub(crate) const CAPTURE_FILE: &str = "capture";
 
@@ -62,7 +59,7 @@ pub struct Plan {
     pub hosts: Vec<IpAddr>,
     /// Whether each kill also simulates a power loss.
     pub power: bool,
-    /// The Kafka connection, if the nodes run bridges.
+    /// The Kafka connection, if a bridge runs beside each node.
     pub brokers: Option<Connection>,
     /// Settings of all nodes, which override those of the test cluster.
     pub settings: Vec<(String, String)>,
@@ -85,6 +82,10 @@ pub struct TestCluster {
     pub(crate) brokers: Option<Connection>,
     /// Whether an attacker writes to `control.*`, so that invalid records do not fail the scenario.
     pub(crate) expects_forgeries: bool,
+    /// Whether a bridge that exits is started again, instead of failing the scenario.
+    pub(crate) restarts_bridges: bool,
+    /// The addresses of proxies, by the indexes of a bridge and of the node behind the proxy.
+    pub(crate) detours: BTreeMap<(usize, usize), SocketAddr>,
     /// The settings of the first nodes, from which further nodes get theirs.
     pub(crate) settings: Vec<(String, String)>,
     random: Rng,
@@ -125,7 +126,10 @@ impl TestCluster {
                 &[("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), LOG_LEVEL],
             )
         };
-        plan_of_cluster.settings.extend(plan.brokers.iter().flat_map(settings).chain(plan.settings.clone()));
+        plan_of_cluster.settings.extend(plan.settings.clone());
+        if plan.brokers.is_some() {
+            plan_of_cluster.clients = bridge_clients(plan.nodes.into());
+        }
         for (node, host) in plan_of_cluster.nodes.iter_mut().zip(&plan.hosts) {
             *node = on_host(&node.name, *host, plan.port);
         }
@@ -135,11 +139,6 @@ impl TestCluster {
         };
         let power = plan.power.then(|| Power::new(usize::from(plan.nodes), plan.seed));
         let local = launch::nodes(program, &plan_of_cluster)?;
-        if let Some(password) =
-            plan.brokers.as_ref().and_then(|brokers| brokers.properties.get(SASL_PASSWORD))
-        {
-            local.nodes.iter().try_for_each(|node| set_credentials(node, password))?;
-        }
         let statements = Statements::new(local.chain);
         let random = Rng::chacha(plan.seed);
         let kills = vec![0; usize::from(plan.nodes)];
@@ -156,12 +155,15 @@ impl TestCluster {
             power,
             brokers,
             expects_forgeries,
+            restarts_bridges: false,
+            detours: BTreeMap::new(),
             settings: plan_of_cluster.settings,
             random,
             _folder: folder,
         };
         cluster.start_all()?;
         cluster.ready().await?;
+        cluster.start_bridges()?;
         Ok(cluster)
     }
 
@@ -210,6 +212,53 @@ impl TestCluster {
     pub fn start_all(&mut self) -> Result<(), TestError> {
         let down: Vec<_> = (0..self.n()).filter(|index| !self.running().any(|one| one == *index)).collect();
         down.into_iter().try_for_each(|index| self.start_node(index))
+    }
+
+    /// Starts a stopped bridge, if the cluster uses Kafka. The bridge's Kafka principal has the name of its node.
+    pub(crate) fn start_bridge(&mut self, index: usize) -> Result<(), TestError> {
+        let Some(mut connection) = self.brokers.clone() else { return Ok(()) };
+        connection.properties.entry("sasl.username".into()).and_modify(|user| *user = self.name(index));
+        let bridge = &mut self.local.bridges[index];
+        if bridge.arguments.is_empty() {
+            let file = bridge.home.join(KAFKA_SETTINGS);
+            let lines = connection.properties.iter().map(|(name, value)| format!("{name}={value}"));
+            std::fs::create_dir_all(&bridge.home)?;
+            std::fs::write(&file, Vec::from_iter(lines).join("\n"))?;
+            bridge.arguments = vec![
+                format!("--broker={}", connection.bootstrap),
+                format!("--kafka-settings={}", file.display()),
+            ];
+        }
+
+        // The bridge's `endpoints.json` is made from the plans of the nodes.
+        self.swap_detours(index);
+        let started = self.local.start_bridge(index);
+        self.swap_detours(index);
+        Ok(started?)
+    }
+
+    fn swap_detours(&mut self, bridge: usize) {
+        for (index, node) in self.local.nodes.iter_mut().enumerate() {
+            if let Some(detour) = self.detours.get_mut(&(bridge, index)) {
+                std::mem::swap(detour, &mut node.plan.grpc);
+            }
+        }
+    }
+
+    /// Starts all stopped bridges.
+    pub(crate) fn start_bridges(&mut self) -> Result<(), TestError> {
+        (0..self.n()).try_for_each(|index| self.start_bridge(index))
+    }
+
+    /// Stops all bridges with SIGTERM. They get the signal together, because a rebalance would refuse their last commits.
+    pub(crate) fn stop_bridges(&mut self) -> Result<(), TestError> {
+        self.local.bridges.iter().try_for_each(|bridge| bridge.signal(Signal::TERM))?;
+        Ok(self.local.bridges.iter_mut().try_for_each(LocalBridge::stop)?)
+    }
+
+    /// Kills all bridges with SIGKILL.
+    pub(crate) fn kill_bridges(&mut self) -> Result<(), TestError> {
+        Ok(self.local.bridges.iter_mut().try_for_each(LocalBridge::kill)?)
     }
 
     /// Kills a node with SIGKILL and reads its capture file.
@@ -323,8 +372,16 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Fails if a node has exited without being killed.
+    /// Fails if a node or a bridge has exited without being killed.
     pub fn check_alive(&mut self) -> Result<(), TestError> {
+        for index in 0..self.local.bridges.len() {
+            if let Some(status) = self.local.bridges[index].take_exited() {
+                ensure(self.restarts_bridges, || {
+                    format!("the bridge of {} exited unexpectedly ({status})", self.name(index))
+                })?;
+                self.start_bridge(index)?;
+            }
+        }
         let Some((index, status)) = self.local.take_exited() else { return Ok(()) };
         Err(TestError::Violation(format!(
             "{} exited unexpectedly ({status}): {}",
@@ -358,28 +415,6 @@ impl TestCluster {
 fn on_host(name: &str, host: IpAddr, port: u16) -> NodePlan {
     let [p2p, grpc, http, admin] = [0, 1, 2, 3].map(|offset| SocketAddr::new(host, port + offset));
     NodePlan { name: name.to_owned(), address: p2p.to_string(), p2p, grpc, http, admin }
-}
-
-/// Returns the Kafka settings for the nodes. The password goes into a separate file.
-fn settings(brokers: &Connection) -> Vec<(String, String)> {
-    let open = brokers.properties.iter().filter(|(name, _)| *name != SASL_PASSWORD);
-    let client: Vec<_> = open.map(|(name, value)| format!("{name}={value}")).collect();
-    let mut settings = vec![("kafka.brokers".to_owned(), brokers.bootstrap.clone())];
-    if !client.is_empty() {
-        settings.push(("kafka.client".to_owned(), client.join(",")));
-        settings.push(("kafka.password_file".to_owned(), PASSWORD_FILE.to_owned()));
-    }
-    settings
-}
-
-/// Makes a node authenticate with its own principal instead of the broker's superuser.
-fn set_credentials(node: &LocalNode, password: &str) -> std::io::Result<()> {
-    std::fs::write(node.home.join(PASSWORD_FILE), password)?;
-    let file = node.home.join("config.toml");
-    let name = &node.plan.name;
-    let settings = std::fs::read_to_string(&file)?;
-    let settings = settings.replace(&format!("{USER}\"cybermesh\""), &format!("{USER}\"{name}\""));
-    std::fs::write(file, settings)
 }
 
 /// Loads a producer from an unencrypted key file.

@@ -4,19 +4,18 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cybermesh::local::LocalCluster;
-use cybermesh_ingest::kafka::{Connection, Polled, Reader, TopicPartition, VerifyingConsumer, outcome};
+use cybermesh_ingest::kafka::{Connection, Polled, Reader, TopicPartition};
 use cybermesh_ingest::source::Record;
-use cybermesh_keys::Fast;
-use cybermesh_proto::message::pb::control::v1::RuleRecord;
+use cybermesh_proto::message::pb::control::v1::{EventRecord, RuleRecord};
 use cybermesh_proto::message::record_from_bytes;
-use cybermesh_proto::{Code, Height, ItemId};
-use cybermesh_verify::{CheckedRecord, RecordStatus, Topics};
+use cybermesh_proto::{Code, Digest, Height, ItemId};
+use cybermesh_verify::{CheckedRecord, RecordStatus};
 use prost::Message as _;
 
-use crate::cluster::TIMEOUT;
+use crate::consumer::VerifyingConsumer;
 use crate::error::ensure;
 use crate::figures::Figure;
-use crate::{TestCluster, TestError, broker};
+use crate::{TestCluster, TestError, bridges, broker};
 
 /// The duration of one read.
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
@@ -35,8 +34,8 @@ pub(crate) struct ControlObserver {
     pub(crate) read: u64,
     /// The number of further copies of these records.
     pub(crate) repeated: u64,
-    /// The highest height of an accepted record.
-    newest: Height,
+    /// The offset and the reason of each refused commits record.
+    pub(crate) refused_commits: Vec<(u64, Code)>,
     /// Dead letters of the sources.
     pub(crate) dead_letters: Vec<Record>,
     /// The records of `control.policy.v1` with their heights, in the order of each partition.
@@ -49,16 +48,12 @@ impl ControlObserver {
     /// Waits until the bridges have created the topics and read them.
     pub(crate) async fn start(cluster: &mut TestCluster) -> Result<Self, TestError> {
         let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
-        let reads = async |cluster: &TestCluster| {
-            (0..cluster.n()).all(|index| cluster.count_log_lines(index, "\"inbound_started\"") > 0)
-        };
-        cluster.until("the bridges read from Kafka", reads).await?;
+        bridges::await_ready(cluster).await?;
         Self::new(&connection, &cluster.local)
     }
 
     pub(crate) fn new(connection: &Connection, cluster: &LocalCluster) -> Result<Self, TestError> {
-        let topics = Topics::new(&cluster.genesis);
-        let consumer = VerifyingConsumer::new(connection, "cybermesh-e2e", cluster.genesis.clone(), topics);
+        let consumer = VerifyingConsumer::new(connection, &cluster.genesis);
         let dlq_reader = Reader::new(connection, "cybermesh-e2e", true).map_err(std::io::Error::other)?;
         let dead_letters = TopicPartition { topic: "ai.anomalies.v1.dlq".to_owned(), partition: 0 };
         dlq_reader.assign(&dead_letters, 0).map_err(std::io::Error::other)?;
@@ -69,24 +64,25 @@ impl ControlObserver {
             heights: BTreeMap::new(),
             read: 0,
             repeated: 0,
-            newest: Height::ZERO,
+            refused_commits: Vec::new(),
             dead_letters: Vec::new(),
             rules: Vec::new(),
             dropped: None,
         })
     }
 
-    /// Reads the available records. With honest nodes, a record may repeat but never follows a gap.
+    /// Reads the available records. With honest bridges, a record may repeat but never follows a gap.
     pub(crate) fn poll(&mut self) -> Result<(), TestError> {
+        // A poll without time ends at each log line of the client, and an outage queues thousands of these.
         while let Polled::Record(_, dead_letter) =
-            self.dlq_reader.poll(Duration::ZERO).map_err(std::io::Error::other)?
+            self.dlq_reader.poll(Duration::from_millis(3)).map_err(std::io::Error::other)?
         {
             self.dead_letters.push(dead_letter);
         }
         let started = Instant::now();
         let mut received = Vec::new();
         while started.elapsed() < POLL_TIME_MAX {
-            let more = self.consumer.read(POLL_TIMEOUT, &Fast).map_err(std::io::Error::other)?;
+            let more = self.consumer.read(POLL_TIMEOUT).map_err(std::io::Error::other)?;
             if more.is_empty() {
                 break;
             }
@@ -97,10 +93,15 @@ impl ControlObserver {
 
     fn take(&mut self, received: Vec<CheckedRecord>) -> Result<(), TestError> {
         for read in received {
-            let topic = self.consumer.records().topics().name(read.partition.topic).to_owned();
+            let topic = self.consumer.records.topics().name(read.partition.topic).to_owned();
             if read.status == RecordStatus::Repeated {
                 self.repeated += 1;
                 continue;
+            }
+            if let RecordStatus::Refused(refusal) = &read.status
+                && topic == "control.commits.v1"
+            {
+                self.refused_commits.push((read.offset, refusal.code));
             }
             if let Some(dropped) = self.dropped.as_mut().filter(|_| read.status != RecordStatus::Next) {
                 *dropped += 1;
@@ -110,7 +111,6 @@ impl ControlObserver {
                 format!("{topic}/{}, offset {}: {:?}", read.partition.number, read.offset, read.status)
             })?;
             self.read += 1;
-            self.newest = self.newest.max(read.height);
             match topic.as_str() {
                 "control.events.v1" => self.event(&read.value, read.height)?,
                 "control.policy.v1" => self.rules.push((read.height, rule_record(&read.value)?)),
@@ -165,21 +165,10 @@ impl ControlObserver {
         Figure::new(name, 100.0 * repeats as f64 / all as f64, percent_max, " %")
     }
 
-    /// Waits for a record of a height above `height`, and returns at the first one.
-    pub(crate) fn await_height_above(&mut self, height: Height) -> Result<(), TestError> {
-        let started = Instant::now();
-        while self.newest <= height {
-            let received = self.consumer.read(POLL_TIMEOUT, &Fast).map_err(std::io::Error::other)?;
-            self.take(received)?;
-            ensure(started.elapsed() < TIMEOUT, || format!("no record follows height {height}"))?;
-        }
-        Ok(())
-    }
-
     /// Returns whether `events` events have their records, and every record announced by a commits record has
     /// arrived.
     pub(crate) fn has_all(&self, events: usize) -> bool {
-        self.events.len() >= events && self.consumer.records().behind().is_empty()
+        self.events.len() >= events && self.consumer.records.behind().is_empty()
     }
 
     /// Returns the outcomes of the events that were decided at or below `height`.
@@ -196,6 +185,14 @@ impl ControlObserver {
         let before = self.events.insert(id, code);
         ensure(before.is_none(), || format!("event {id} has two outcomes: {before:?} and {code:?}"))
     }
+}
+
+/// Extracts the event ID and the outcome from a record of `control.events.v1`.
+fn outcome(record: &[u8]) -> Option<(ItemId, Code)> {
+    let leaf = record_from_bytes(record).ok()?.leaf?;
+    let event = EventRecord::decode(leaf.value.as_slice()).ok()?;
+    let code = u16::try_from(event.outcome).ok().and_then(Code::from_number)?;
+    Some((Digest::from_slice(&event.event_id).map(ItemId)?, code))
 }
 
 fn rule_record(record: &[u8]) -> Result<RuleRecord, TestError> {

@@ -80,30 +80,11 @@ pub(crate) fn edit_settings(cluster: &TestCluster, old: &str, new: &str) -> Resu
 }
 
 /// Replaces a text in the `config.toml` of one node.
-pub(crate) fn edit_node_settings(
-    cluster: &TestCluster,
-    index: usize,
-    old: &str,
-    new: &str,
-) -> Result<(), TestError> {
+fn edit_node_settings(cluster: &TestCluster, index: usize, old: &str, new: &str) -> Result<(), TestError> {
     let file = cluster.local.folder.join(cluster.name(index)).join("config.toml");
     let settings = std::fs::read_to_string(&file)?;
     ensure(settings.contains(old), || format!("{} does not contain {old}", file.display()))?;
     Ok(std::fs::write(file, settings.replace(old, new))?)
-}
-
-/// Returns the largest value of a metric among the running nodes.
-pub(crate) async fn largest(cluster: &TestCluster, name: &str) -> Result<u64, TestError> {
-    let mut largest = 0;
-    for index in cluster.running() {
-        largest = largest.max(metric(cluster, index, name).await?);
-    }
-    Ok(largest)
-}
-
-/// Returns the highest source lag that any node reports.
-pub(crate) async fn lag(cluster: &TestCluster) -> Result<u64, TestError> {
-    largest(cluster, "cybermesh_bus_source_lag").await
 }
 
 /// Runs a `cybermesh` command as a client of the cluster.

@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 
 use cybermesh::produce::Producer;
 use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::{Record, bundle_meta};
+use cybermesh_ingest::source::{Record, decode_bundle};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, ItemId};
 
 use crate::control::ControlObserver;
 use crate::error::ensure;
-use crate::load::Sent;
-use crate::load::finding;
+use crate::load::{Sent, finding};
 use crate::{TestCluster, TestError, broker};
 
 /// The topic that producers write to.
@@ -34,7 +33,7 @@ pub(crate) struct KafkaProducers {
     /// The number of events written, valid or not.
     pub(crate) written: u64,
     /// The number of their records.
-    pub(crate) records: u64,
+    records: u64,
     /// The total size of their values.
     pub(crate) bytes: u64,
     /// The number of records without a delivery report.
@@ -50,7 +49,7 @@ pub(crate) struct KafkaProducers {
 }
 
 impl KafkaProducers {
-    /// Waits until the nodes use Kafka, then returns the producers and an observer of the outbound topics.
+    /// Waits until the bridges are ready, then returns the producers and an observer of the outbound topics.
     pub(crate) async fn start(cluster: &mut TestCluster) -> Result<(Self, ControlObserver), TestError> {
         let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
         let control = ControlObserver::start(cluster).await?;
@@ -181,9 +180,10 @@ impl KafkaProducers {
         if mistake == 2 || mistake == 3 {
             self.invalid.extend(record.value.clone());
         } else {
-            let bundle = bundle_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?;
-            self.events.extend(bundle.events.iter().map(|event| event.id));
-            self.dated_ahead.extend(bundle.events.first().filter(|_| mistake == 1).map(|event| event.id));
+            let bundle =
+                decode_bundle(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?;
+            self.events.extend(bundle.events().iter().map(|event| event.id()));
+            self.dated_ahead.extend(bundle.events().first().filter(|_| mistake == 1).map(|event| event.id()));
         }
         self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
         self.unacknowledged += 1;

@@ -7,8 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use cybermesh_support::size;
-use cybermesh_support::{Wait, reserve_ports};
+use cybermesh_support::{Wait, reserve_ports, size};
 use serde_json::Value;
 
 use crate::error::ensure;
@@ -25,7 +24,7 @@ pub(crate) struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts Prometheus and waits until it has scraped every node.
+    /// Starts Prometheus and waits until it has scraped every node and bridge.
     pub(crate) async fn start(cluster: &mut TestCluster) -> Result<Self, TestError> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let folder = cluster.local.folder.join("prometheus");
@@ -49,6 +48,9 @@ impl Prometheus {
             // Writing to a string cannot fail.
             let _written = writeln!(settings, "      - {{targets: ['{admin}'], labels: {{node: {name}}}}}");
         }
+        let bridges = Vec::from_iter(cluster.local.bridges.iter().map(|bridge| bridge.metrics.to_string()));
+        settings += "  - job_name: cybermesh-bridge\n    static_configs:\n";
+        let _written = writeln!(settings, "      - {{targets: {bridges:?}, labels: {{group: cybermesh}}}}");
         fs::write(folder.join("settings.yml"), settings)?;
         let port = reserve_ports();
         let address = SocketAddr::from(([127, 0, 0, 1], port));
@@ -60,11 +62,11 @@ impl Prometheus {
             .stderr(log)
             .spawn()?;
         let prometheus = Self { address, process };
-        let nodes = cluster.n().to_string();
+        let targets = (cluster.n() + bridges.len()).to_string();
         cluster
-            .until("Prometheus sees all nodes", async |_| {
+            .until("Prometheus sees all nodes and bridges", async |_| {
                 let seen = prometheus.query("query?query=sum(up)").await.unwrap_or_default();
-                seen["result"][0]["value"][1] == nodes.as_str()
+                seen["result"][0]["value"][1] == targets.as_str()
             })
             .await?;
         Ok(prometheus)

@@ -16,7 +16,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_verify::Topics;
 use tokio::process::Command;
 
-use crate::bridges::await_bus;
+use crate::bridges::{await_bus, await_ready};
 use crate::error::ensure;
 use crate::load::finding;
 use crate::operator::{path, run_cli};
@@ -101,21 +101,19 @@ pub(crate) async fn verify_after_replacements(
     let records_folder = path(cluster, "saved-records");
     let mut producer = cluster.producers()?.swap_remove(0);
     let mut first = pruned.map(str::to_owned);
-    cluster
-        .until("the topics exist", async |cluster| cluster.count_log_lines(0, "inbound_started") > 0)
-        .await?;
+    await_ready(cluster).await?;
     for successors in [Some("second"), Some("third"), None] {
         // The load has used stream 0.
         let event = producer.sign(Event { stream: 1, ..finding(1) }).map_err(std::io::Error::other)?;
         let id = SignedEvent::decode(&event).map_err(std::io::Error::other)?.id();
         first.get_or_insert(id.to_string());
         broker::write(&connection, vec![(TopicPartition { topic: SOURCE.into(), partition: 0 }, event)])?;
-        await_bus(cluster, producer.seq - 1).await?;
+        await_bus(cluster).await?;
         run_cli(cluster, &["records", "save", &records_folder, "--broker", &connection.bootstrap]).await?;
         if let Some(prefix) = successors {
             let old = cluster.n();
             cluster.replace_validators(prefix).await?;
-            await_bus(cluster, 0).await?;
+            await_bus(cluster).await?;
             cluster.retire(old)?;
             let by_snapshot =
                 cluster.running().any(|index| cluster.count_log_lines(index, "snapshot_installed") > 0);

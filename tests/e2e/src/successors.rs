@@ -27,16 +27,22 @@ impl TestCluster {
         };
         let home = self.local.folder.join(name);
         let (validator, _) = make_joining(&home, &plan, &KeyProtection::Unencrypted)?;
-        self.local.join(plan.node, home);
+        let index = self.local.join(plan.node, home);
+        // The default folder is named after the index, which a retired node may have had.
+        self.local.bridges[index].home = self.local.folder.join(format!("bridge-{name}"));
         self.kills.push(0);
         Ok(validator)
     }
 
-    /// Kills the first `count` nodes and removes them from the cluster. The other nodes get lower indexes.
+    /// Kills the first `count` nodes and removes them from the cluster. The other nodes get lower indexes, and their
+    /// bridges restart with the shorter list of nodes.
     pub(crate) fn retire(&mut self, count: usize) -> Result<(), TestError> {
+        self.stop_bridges()?;
         (0..count).try_for_each(|index| self.kill(index))?;
         self.local.nodes.drain(..count);
+        self.local.bridges.drain(..count);
         self.kills.drain(..count);
+        self.start_bridges()?;
         Ok(self.local.endpoints().write(&self.local.folder)?)
     }
 
@@ -61,6 +67,9 @@ impl TestCluster {
             })
             .await?;
         }
-        Ok(())
+
+        // The new bridges know all nodes, and get the heights below the snapshots from the old ones.
+        self.stop_bridges()?;
+        (old..self.n()).try_for_each(|index| self.start_bridge(index))
     }
 }

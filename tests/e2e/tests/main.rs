@@ -16,9 +16,9 @@ use cybermesh_e2e::scenarios::kit_kills::{self, Kit};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
     alerts, all_halt, bridge_setups, broker_outage, censoring_validator, clock_skew, commits_only,
-    connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, full, gateway_kills,
-    go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes, leader_kills,
-    long_outage, lying_bridge, migration, missing_acls, missing_records, policies, quotas, removal,
+    connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, forged_records, full,
+    gateway_kills, go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes,
+    leader_kills, long_outage, lying_bridge, migration, missing_acls, policies, quotas, record_gap, removal,
     retention, retired_keys, rolling_upgrade, scrub, steady_load, stream_failover, stream_fanout, takeover,
     throttled, tokens, topic_changes, wrong_password,
 };
@@ -172,9 +172,16 @@ fn upgrades() -> Vec<Trial> {
     trials
 }
 
+/// Returns the number in an environment variable, or else the default.
+fn number_from(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).map_or(default, |text| text.parse().unwrap())
+}
+
 fn bus() -> Vec<Trial> {
-    let kills =
-        async |plan: Plan, kills| Ok(tables::kafka(&kafka::run(&plan, kills, size(1000, 100_000)).await?));
+    let kills = async |plan: Plan, kills| {
+        let events = number_from("EVENTS", size(1000, 100_000));
+        Ok(tables::kafka(&kafka::run(&plan, number_from("KILLS", kills), events).await?))
+    };
     vec![
         scenario(&[Kafka], "kafka", async move |plan| kills(plan, size(3, 100)).await),
         // The fifth kill hits the broker.
@@ -189,7 +196,7 @@ fn bus() -> Vec<Trial> {
             Ok(tables::topic_changes(&topic_changes::run(&plan).await?))
         }),
         scenario(&[Kafka], "drill", async |plan| drill::run(&plan, size(500, 10_000)).await),
-        scenario(&[Kafka], "missing-records", async |plan| missing_records::run(&plan).await),
+        scenario(&[Kafka], "record-gap", async |plan| record_gap::run(&plan).await),
         scenario(&[Kafka], "saved-records", async |plan| {
             Ok(vec![("saved topics", retention::saved_records(&plan).await?)])
         }),
@@ -217,11 +224,9 @@ fn bridges() -> Vec<Trial> {
         scenario(&[Kafka], "recreated-topics", async |plan| {
             control_topics::recreate(&plan, size(1, 9)).await
         }),
-        scenario(&[Kafka], "compacted-topic", async |plan| {
-            Ok(vec![("noticed after", format!("{} s", control_topics::compact(&plan).await?.as_secs()))])
-        }),
+        scenario(&[Kafka], "unsafe-topics", async |plan| control_topics::make_unsafe(&plan).await),
         scenario(&[Kafka], "kafka-added", async |plan| bridge_setups::add_kafka(&plan).await),
-        scenario(&[Kafka, Isolated], "bridge-apart", async |plan| bridge_setups::apart(&plan).await),
+        scenario(&[Kafka, Isolated], "bridge-role", async |plan| bridge_setups::role_suffices(&plan).await),
     ]
 }
 
@@ -230,6 +235,9 @@ fn bus_attacks() -> Vec<Trial> {
         scenario(&[Kafka], "censoring-validator", async |plan| {
             Ok(tables::censoring_validator(&censoring_validator::run(&plan).await?))
         }),
+        scenario(&[Kafka, Release, Timed], "forged-records", async |plan| {
+            forged_records::run(&plan, slack()).await
+        }),
         scenario(&[Kafka, Release, Timed], "event-flood", async |plan| {
             Ok(tables::event_flood(&event_flood::run(&plan, 50_000).await?))
         }),
@@ -237,17 +245,17 @@ fn bus_attacks() -> Vec<Trial> {
             quotas::run(&Plan { producers: 50, ..plan }, size(30, 60)).await
         }),
         scenario(&[Kafka, Release], "migration", async |plan| migration::run(&plan, size(500, 5000)).await),
-        scenario(&[Kafka], "lying-bridge", async |plan| {
+        scenario(&[Kafka, Secure], "lying-bridge", async |plan| {
             Ok(tables::lying_bridge(&lying_bridge::run(&plan).await?))
         }),
         scenario(&[Kafka], "retired-keys", async |plan| {
             Ok(vec![("height of the fork", retired_keys::run(&plan).await?.to_string())])
         }),
         scenario(&[Kafka, Secure], "wrong-password", async |plan| {
-            Ok(vec![("the node reported", wrong_password::run(&plan).await?)])
+            Ok(vec![("the bridge reported", wrong_password::run(&plan).await?)])
         }),
         scenario(&[Kafka, Secure], "missing-acls", async |plan| {
-            Ok(tables::lines("a node reported", missing_acls::run(&plan).await?))
+            Ok(tables::lines("a bridge reported", missing_acls::run(&plan).await?))
         }),
         scenario(&[Kafka, Secure], "commits-only", async |plan| {
             Ok(vec![("unpublished records", commits_only::run(&plan).await?.to_string())])

@@ -32,7 +32,6 @@ pub(super) fn kafka(report: &kafka::Report) -> Table {
         ("applied, rejected", format!("{}, {}; each once", report.applied, report.rejected)),
         ("dead letters", report.dead_letters.to_string()),
         ("records", format!("{}, proven and without a gap; {} repeats", report.records, report.repeated)),
-        ("records go on after", spread(&report.failovers)),
         ("checked offline", format!("{}, in Rust and Python; all 3 forgeries detected", report.saved)),
         ("kills of each node", format!("{:?}; once simultaneously", report.kills)),
         ("victims", format!("{:?}", report.victims)),
@@ -75,7 +74,7 @@ pub(super) fn producer_kills(report: &gateway_kills::Report) -> Table {
     vec![
         ("records", format!("{}; each signed and applied once", report.events)),
         ("events of each stream", format!("{:?}, without a gap", report.written.streams)),
-        ("bundles", format!("{}; {} events were sent again", report.written.bundles, report.written.copies)),
+        ("on Kafka", format!("{}; {} events were sent again", report.written.bundles, report.written.copies)),
         ("kills of the producer", report.kills.to_string()),
         ("time to the last record", format!("{} s", report.seconds)),
     ]
@@ -94,7 +93,7 @@ pub(super) fn lying_bridge(report: &lying_bridge::Report) -> Table {
     vec![
         ("events", format!("{}; each once", report.events)),
         ("records dropped", report.dropped.to_string()),
-        ("logged by each node", format!("{:?}", report.logged)),
+        ("repeats", report.repeated.to_string()),
         ("delay by open transactions", format!("{} s", report.waited.as_secs())),
     ]
 }
@@ -102,7 +101,6 @@ pub(super) fn lying_bridge(report: &lying_bridge::Report) -> Table {
 pub(super) fn censoring_validator(report: &censoring_validator::Report) -> Table {
     vec![
         ("events", format!("{}; each once", report.events)),
-        ("false dead letters", report.false_dead_letters.to_string()),
         ("time to the last outcome", spread(&report.waited)),
     ]
 }

@@ -56,7 +56,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-client",
         ],
     ),
-    // The bridge is a client of its node.
+    // The Kafka client serves only clients of the nodes.
     (
         "cybermesh-ingest",
         &[
@@ -70,7 +70,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("cybermesh-mapping", &[]),
-    // The gateway and the forwarder are clients of the nodes.
+    // The bridge, the gateway and the forwarder are clients of the nodes.
     (
         "cybermesh-gateway",
         &[
@@ -97,6 +97,17 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-client",
             "cybermesh-ingest",
             "cybermesh-mapping",
+        ],
+    ),
+    (
+        "cybermesh-bridge",
+        &[
+            "cybermesh-proto",
+            "cybermesh-model",
+            "cybermesh-service",
+            "cybermesh-client",
+            "cybermesh-ingest",
+            "cybermesh-forward",
         ],
     ),
     ("cybermesh-join", &["cybermesh-proto", "cybermesh-verify"]),
@@ -162,6 +173,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-ingest",
             "cybermesh-mapping",
             "cybermesh-forward",
+            "cybermesh-bridge",
         ],
     ),
     // The simulator drives only pure crates, because it must control every source of nondeterminism.

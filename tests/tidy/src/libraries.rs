@@ -18,21 +18,14 @@ const RESTRICTIONS: &[Restriction] = &[
     // The end-to-end tests need a Kafka client that breaks our rules.
     Restriction {
         library: "rdkafka*",
-        crates: &["cybermesh-ingest", "cybermesh-gateway", "cybermesh-e2e"],
+        crates: &["cybermesh", "cybermesh-bridge", "cybermesh-ingest", "cybermesh-gateway", "cybermesh-e2e"],
         tests_too: true,
     },
     Restriction { library: "aws-lc-*", crates: &["cybermesh-keys"], tests_too: false },
     Restriction { library: "libp2p*", crates: &["cybermesh-net"], tests_too: false },
     Restriction {
         library: "tonic*",
-        crates: &[
-            "cybermesh-api",
-            "cybermesh-service",
-            "cybermesh-client",
-            "cybermesh-ingest",
-            "cybermesh-server",
-            "cybermesh",
-        ],
+        crates: &["cybermesh-api", "cybermesh-service", "cybermesh-client", "cybermesh-server", "cybermesh"],
         tests_too: false,
     },
     Restriction {
@@ -41,7 +34,7 @@ const RESTRICTIONS: &[Restriction] = &[
             "cybermesh-service",
             "cybermesh-client",
             "cybermesh-agent",
-            "cybermesh-ingest",
+            "cybermesh-bridge",
             "cybermesh-gateway",
             "cybermesh-forward",
             "cybermesh-net",

@@ -12,8 +12,6 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: {{ $node }}-bridge, labels: {{ $labels }}}
 spec:
-  # A node has one bridge at a time.
-  strategy: {type: Recreate}
   selector: {matchLabels: {{ $labels }}}
   template:
     metadata: {labels: {{ $labels }}, annotations: {checksum/config: {{ include "endpoints" $ | sha256sum | quote }}}}
@@ -22,7 +20,9 @@ spec:
       containers:
         - name: bridge
           {{- include "program" $ | nindent 10 }}
-          args: [bridge, --node, {{ $node }}]
+          args: [bridge, --node, {{ $node }}, --group, {{ quote $.Values.kafka.group }}, "--metrics=0.0.0.0:7403"]
+          ports: [{name: metrics, containerPort: 7403}]
+          readinessProbe: {httpGet: {path: /metrics, port: metrics}}
           env: {{- include "client" $ | nindent 12 }}
           resources: {{ toJson $.Values.kafka.resources }}
           volumeMounts: [{name: config, mountPath: /config, readOnly: true}, {name: secret, mountPath: /secret, readOnly: true}]

@@ -61,9 +61,6 @@ spec:
             {{- if $own.skipReplayCheck }}
             - --skip-replay-check
             {{- end }}
-            {{- if .Values.kafka.brokers }}
-            - --set=kafka.bridge_apart=cert:$(POD)-bridge
-            {{- end }}
             {{- range $key, $value := $own.settings }}
             - {{ printf "--set=%s=%s" $key (ternary (toString $value) (toJson $value) (kindIs "string" $value)) | quote }}
             {{- end }}

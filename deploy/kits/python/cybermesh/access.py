@@ -19,14 +19,14 @@ from .schema import HASH, U32, U64, ListOf, Maybe, Record, Text, ascending
 ALL_TENANTS = "*"
 ADMINISTRATOR = "administrator"
 # A role stores the sum of its permissions.
-CHAIN, EVENTS, RULES, SUBMIT, NODE, AUDIT, BRIDGE = 1, 2, 4, 8, 16, 32, 64
-ALL_PERMISSIONS = CHAIN + EVENTS + RULES + SUBMIT + NODE + AUDIT + BRIDGE
+CHAIN, EVENTS, RULES, SUBMIT, NODE, AUDIT, RECORDS = 1, 2, 4, 8, 16, 32, 64
+ALL_PERMISSIONS = CHAIN + EVENTS + RULES + SUBMIT + NODE + AUDIT + RECORDS
 FIRST_ROLES = {
     ADMINISTRATOR: ALL_PERMISSIONS,
     "agent": CHAIN + RULES + SUBMIT,
     "analyst": CHAIN + EVENTS + RULES + SUBMIT,
-    "auditor": CHAIN + EVENTS + RULES + NODE + AUDIT,
-    "bridge": CHAIN + BRIDGE,
+    "auditor": CHAIN + EVENTS + RULES + NODE + AUDIT + RECORDS,
+    "bridge": CHAIN + SUBMIT + RECORDS,
     "operator": CHAIN + EVENTS + RULES + SUBMIT + NODE,
     "producer": CHAIN + SUBMIT,
     "viewer": CHAIN + EVENTS + RULES,

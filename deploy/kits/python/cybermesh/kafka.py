@@ -37,10 +37,9 @@ from .seqs import Seqs
 WAIT_S = 30
 # The records that the scan of a partition holds in memory. Without forgeries, they cost at most one signature check.
 SCAN_RECORDS = 1000
-# A commits record precedes the other records of its height. 5 s cover a takeover by another bridge between them.
-LATE_S = 5
-# A lying bridge can write a record just before its commits record. The other bridges may accept that copy and write no
-# other, so a consumer waits this long for a proof.
+# A commits record precedes the other records of its height. 15 s cover a takeover by another bridge between them.
+LATE_S = 15
+# A lying bridge can write a record just before its commits record, so a consumer waits this long for a proof.
 PROOF_WAIT_S = 1
 # A busy producer gathers events for this long.
 GATHER_S = 0.005

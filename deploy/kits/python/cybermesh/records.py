@@ -26,7 +26,7 @@ from .genesis import open_genesis
 from .limits import DECISION_BYTES_MAX, KIB, PARTITIONS_MAX, QC_BYTES_MAX, TOPICS_MAX
 from .receipt import DECISION_PROOF, check_decision_proof, prove
 from .refusal import Refusal, ensure
-from .schema import NUMBER, U16, Blob, ListOf, Maybe, Record, Newtype, ascending, decode_canonical
+from .schema import NUMBER, U16, ListOf, Record, Newtype, ascending
 from .transactions import check_in_outbox, record_from_bytes
 
 COMMITS, EPOCHS = ("control.commits.v1", 0), ("control.epochs.v1", 0)
@@ -73,24 +73,6 @@ class CommitsRecord(Record):
         outbox = self.decision.outbox
         ensure(outbox.heads_hash == self.heads.hash(), "record.heads", "the heads do not match the decision")
         ensure(outbox.count > 0, "record.heads", "the decision has no outbound records")
-
-
-class RecordsRequest(Record):
-    """A validator's request for the outbound records from one commits record backwards."""
-
-    NAME, BYTES_MAX = "records request", 32
-    FIELDS = {"commit": NUMBER, "skip": NUMBER}
-
-
-class RecordsResponse(Record):
-    """The outbound records that Kafka may lack, as far as the sender has them."""
-
-    NAME, BYTES_MAX = "records response", 3072 * KIB
-    FIELDS = {
-        "request": RecordsRequest,
-        "kept_after": Maybe(NUMBER),
-        "records": ListOf(Blob(CommitsRecord.BYTES_MAX), 16 * KIB),
-    }
 
 
 class Leaf(Protocol):

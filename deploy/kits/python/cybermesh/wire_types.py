@@ -17,7 +17,7 @@ from .peers import (
     SyncRequest,
 )
 from .receipt import Receipt
-from .records import CommitsRecord, OutboxHeads, RecordsRequest, RecordsResponse
+from .records import CommitsRecord, OutboxHeads
 from .state import EntryProof, StateProof
 from .state_range import StateRange
 from .statements import SIGNED, STATEMENTS
@@ -55,8 +55,6 @@ WIRE_TYPES = {
         EpochMemory,
         OutboxHeads,
         CommitsRecord,
-        RecordsRequest,
-        RecordsResponse,
         StateProof,
         EntryProof,
         StateRange,

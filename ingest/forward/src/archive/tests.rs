@@ -72,7 +72,7 @@ fn decide_at(chain: &mut TestChain, now_ms: u64, items: Vec<Item>) -> ProvenHeig
         validators: Arc::new(validators(4)),
         is_continued: false,
     };
-    ProvenHeight { decision: applied.decision, header, leaves, contents: Some(contents) }
+    ProvenHeight { decision: applied.decision, header, leaves, contents: Some(contents), commit: None }
 }
 
 fn rows_of(proven: &ProvenHeight) -> HeightRows {

@@ -1,5 +1,6 @@
-//! The five receiving systems.
+//! The five receiving systems of `cybermesh forward`, and the sink of a bridge.
 
+pub mod control;
 #[cfg(feature = "aws")]
 pub mod eventbridge;
 pub mod http;

@@ -17,11 +17,11 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::Source;
+use cybermesh_ingest::dead_file::{Appended, DEAD_BYTES_MAX, DeadFile, DeadLetter};
 use cybermesh_service::time::now_us;
 use cybermesh_service::traces::{self, Sampler};
 
 use crate::clock::{Timing, pause};
-use crate::dead::{Appended, DEAD_BYTES_MAX, DeadLetter, DeadLetterFile, UNFIT_BYTES_MAX};
 use crate::files::SinkFiles;
 use crate::metrics::SinkMetrics;
 use crate::position_file::PositionFile;
@@ -90,11 +90,7 @@ impl<S: Source, K: Sink> Task<S, K> {
         Self {
             reader: Reader::new(&files.name, source, metrics.delay.clone(), options.accept_gap),
             sink,
-            refused: RefusedRecords {
-                file: DeadLetterFile::new(files.clone()),
-                ids: BTreeSet::new(),
-                unsaved: Vec::new(),
-            },
+            refused: RefusedRecords { file: files.dead(), ids: BTreeSet::new(), unsaved: Vec::new() },
             trial: Trial::default(),
             sampler: traces::sampler(),
             begin: None,
@@ -216,7 +212,7 @@ impl<S: Source, K: Sink> Task<S, K> {
         let failing_for = self.failing_since.unwrap_or(self.started_at).elapsed();
         let mut refused = match &result {
             Err(SinkError::Refused(reasons)) => reasons.clone(),
-            Err(SinkError::Rejected(_) | SinkError::Unavailable(_)) => {
+            Err(SinkError::Rejected(_) | SinkError::Unavailable(_)) if !rendered.records.is_empty() => {
                 skipped(&self.options.files, &rendered)?
             }
             _ => Vec::new(),
@@ -279,6 +275,7 @@ impl<S: Source, K: Sink> Task<S, K> {
     }
 
     fn end_outage(&mut self) {
+        self.options.metrics.stopped.set(0);
         (self.failures, self.failing_since) = (0, None);
         if self.logged_at.take().is_some() {
             tracing::info!(event = "sink_recovered", sink = self.name());
@@ -297,9 +294,13 @@ fn skipped(files: &SinkFiles, rendered: &Rendered<'_>) -> Result<Vec<(usize, Str
     Ok(named.map(|(index, _)| (index, "an operator has skipped the record".to_owned())).collect())
 }
 
+/// Records that do not fit the envelope take only the first half of the file. A producer can make any number of them,
+/// and the other half stays free for the system's refusals.
+const UNFIT_BYTES_MAX: u64 = DEAD_BYTES_MAX / 2;
+
 /// The dead letters of a task.
 struct RefusedRecords {
-    file: DeadLetterFile,
+    file: DeadFile,
     /// The IDs of the recent dead letters, which the next attempt leaves out.
     ids: BTreeSet<RecordId>,
     /// The system's refusals that the file still lacks. The task makes no attempt before they are stored, because the
@@ -325,7 +326,7 @@ impl RefusedRecords {
         }
         let appended = self.file.append(&self.unsaved, DEAD_BYTES_MAX);
         let Appended { stored, added } =
-            appended.map_err(|error| SinkError::Unavailable(self.file.describe(&error)))?;
+            appended.map_err(|error| SinkError::Unavailable(error.to_string()))?;
         options.metrics.dead_letters.inc_by(added);
         for dead_letter in self.unsaved.drain(..stored) {
             log_refusal(options, &dead_letter, true);
@@ -334,9 +335,8 @@ impl RefusedRecords {
             return Ok(());
         }
         Err(SinkError::Unavailable(format!(
-            "{} is full; run `cybermesh forward retry {}`, or move the file away",
-            options.files.path("dead").display(),
-            options.files.name
+            "{} is full; run `cybermesh dlq retry`, or move the file away",
+            options.files.path("dead").display()
         )))
     }
 

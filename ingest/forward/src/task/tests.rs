@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use super::*;
 use crate::envelope::Envelope;
 use crate::render::Origin;
-use crate::retry::{ResendError, Retried, resend_record, retry_dead_letters};
+use crate::retry::{ResendError, resend_record, retry_dead_letters};
 use crate::route::{Format, Selection};
 use crate::sink::Record;
 
@@ -34,7 +34,13 @@ pub(crate) static HEIGHTS: LazyLock<Vec<ProvenHeight>> = LazyLock::new(|| {
     let decide = |_| {
         let block = chain.decide(Vec::new());
         let decision = Decision { time_us: TimeUs::ZERO, ..block.decision.clone() };
-        ProvenHeight { decision, header: block.header.clone(), leaves: vec![leaf.clone()], contents: None }
+        ProvenHeight {
+            decision,
+            header: block.header.clone(),
+            leaves: vec![leaf.clone()],
+            contents: None,
+            commit: None,
+        }
     };
     (0..6).map(decide).collect()
 });
@@ -117,7 +123,7 @@ impl Sink for &mut System<'_> {
     async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
         assert_eq!(batch.after, self.position);
         if let Some((files, dead_letter)) = self.appends.take() {
-            DeadLetterFile::new(files).append(&[dead_letter], DEAD_BYTES_MAX).unwrap();
+            files.dead().append(&[dead_letter], DEAD_BYTES_MAX).unwrap();
         }
         if let Some(index) =
             batch.records.iter().position(|record| self.refuses.contains(&record.id.as_str()))
@@ -213,8 +219,7 @@ impl<'a> Scenario<'a> {
     }
 
     fn dead_letters(&self) -> Vec<DeadLetter> {
-        let lines = DeadLetterFile::new(self.files()).read().unwrap();
-        lines.iter().map(|line| serde_json::from_slice(line).unwrap()).collect()
+        self.files().dead().read().unwrap()
     }
 }
 
@@ -343,14 +348,12 @@ fn half_full_file_takes_refusals_but_unfit_records_are_only_counted() {
             Origin { decision: &HEIGHTS[0].decision, index, leaf: &HEIGHTS[0].leaves[0], path: None };
         vec![(origin, String::new(), String::new())]
     };
-    let mut refused =
-        RefusedRecords { file: DeadLetterFile::new(files), ids: BTreeSet::new(), unsaved: Vec::new() };
+    let mut refused = RefusedRecords { file: files.dead(), ids: BTreeSet::new(), unsaved: Vec::new() };
     refused.store_unfit(refusal(0), &options);
     refused.unsaved = refused.leave_out(refusal(1), &options);
     refused.store_unsaved(&options).unwrap();
     assert_eq!((options.metrics.dead_letters.get(), refused.ids.len()), (2, 2));
-    let lines = refused.file.read().unwrap();
-    assert!(lines.len() == 2 && lines[1].starts_with(br#"{"id":"1-1""#));
+    assert_eq!(Vec::from_iter(scenario.dead_letters().into_iter().map(|letter| letter.id)), ["1-1"]);
 }
 
 #[tokio::test]
@@ -368,8 +371,8 @@ async fn retry_removes_delivered_dead_letters_and_keeps_refused_and_new_ones() {
     let new = DeadLetter { id: "9-0".into(), ..stored[0].clone() };
     scenario.system.refuses = vec!["3-0"];
     scenario.system.appends = Some((files.clone(), new.clone()));
-    let retried = retry_dead_letters(&files, &route(), &mut &mut scenario.system, TIMING).await;
-    assert_eq!(retried, Ok(Retried { delivered: 1, kept: 2 }));
+    let ids = stored.iter().map(|letter| letter.id.clone()).collect();
+    retry_dead_letters(&files.dead(), &ids, &route(), &mut &mut scenario.system, TIMING).await.unwrap();
     assert_eq!(scenario.delivered(), "1-0 2-0 5-0 6-0 4-0");
     assert_eq!(scenario.system.records[4].key, HEIGHTS[3].leaves[0].key);
     assert_eq!(scenario.dead_letters(), [stored[0].clone(), new]);

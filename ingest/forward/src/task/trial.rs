@@ -13,10 +13,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::slice;
 
 use cybermesh_client::Source;
+use cybermesh_ingest::dead_file::DeadLetter;
 use cybermesh_proto::Height;
 
 use crate::clock::Timing;
-use crate::dead::DeadLetter;
 use crate::reader::Reader;
 use crate::render::{Rendered, render, render_again};
 use crate::route::Route;
@@ -109,7 +109,7 @@ impl Trial {
             return;
         }
         self.candidates
-            .retain(|(later, candidate)| *later > id && is_evidence(route, &candidate.to, &to, cause));
+            .retain(|(later, candidate)| *later > id && is_evidence(route, &candidate.place, &to, cause));
         // The witness of the last trial stays in front, so that a long run of rejected records needs one search.
         let witness = self.candidates.pop_front();
         let can_have_witness = cause != Cause::Destination || !route.lists(&to);

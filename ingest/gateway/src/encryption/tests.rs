@@ -14,7 +14,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Mapping, Origin, Settings, Survey};
+use crate::{Mapping, Settings, Survey};
 
 const SSHD: &str = "preset = 'sshd'\nperson = true";
 const EVENT: &str = "[source.event]\ntype = 'A.B.v1'\nentity_kind = 'user'\nentity_value = '${record.user}'
@@ -316,7 +316,7 @@ fn origin_changes_with_the_reader_and_with_its_keys() {
     let mut process = Process::new(9);
     let origin = |process: &Process, source: &str| {
         let keys = process.encryptor.keys(&process.readers, &[]).unwrap();
-        Origin::of_partition(PLACE.0, &parse(source).unwrap(), &Default::default(), &keys).mapping
+        parse(source).unwrap().fingerprint() + &keys.fingerprint()
     };
     let sources = [SSHD, "preset = 'sshd'", "preset = 'sshd'\nencrypt_for = 'other'"];
     let mut origins = BTreeSet::from(sources.map(|source| origin(&process, source)));

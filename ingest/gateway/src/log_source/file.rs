@@ -140,21 +140,28 @@ impl FileLog {
 }
 
 impl Log for FileLog {
-    fn read(&mut self, open: Option<Position>) -> io::Result<(String, Vec<Line>)> {
+    fn read(&mut self, open: Option<Position>, newest: Option<Position>) -> io::Result<(String, Vec<Line>)> {
         self.scan_if_due()?;
         let is_unread =
             |mark: &Mark| mark.has_unread_lines() || (mark.unread_bytes() > 0 && is_finished(&mark.file));
         let mut unread: Vec<_> = self.marks.files.iter_mut().filter(|mark| is_unread(mark)).collect();
-        unread.sort_by_key(|mark| open.is_none_or(|Position(number, _)| number != mark.number));
+        if newest.is_none() {
+            unread.sort_by_key(|mark| open.is_none_or(|Position(number, _)| number != mark.number));
+        }
         for mark in unread {
             let Some((_, file)) = self.open.get(&mark.file.inode) else { continue };
-            let lines = read_lines(file, mark)?;
+            let Position(number, offset) = newest.unwrap_or(Position(mark.number, mark.offset));
+            // An older file with late lines gets its turn once the unfinished lines are final.
+            if number != mark.number {
+                break;
+            }
+            let lines = read_lines(file, &Mark { offset, ..mark.clone() })?;
             // After a truncation since the scan, the lines belong to the file's new content.
             if head_of(file)? != mark.file.head {
                 self.scan()?;
                 break;
             }
-            if !lines.is_empty() {
+            if !lines.is_empty() || newest.is_some() {
                 return Ok((mark.file.name.clone(), lines));
             }
             mark.searched = mark.file.size;

@@ -1,27 +1,34 @@
-//! Takes batches from a log, and keeps the source's state file.
+//! Reads the lines of a log, and keeps the source's state file.
 //!
-//! The file holds the cursor, the log's bookmark and the time at which the open batch was first read. It is replaced
-//! atomically before a batch is signed and after the batch is final. A process that is killed between the two writes
-//! leaves a state from which the next process plans the same events.
+//! The file holds the cursor and the log's bookmark. It is replaced atomically before a batch is signed and after batches
+//! are final. A process that is killed between two writes leaves a state from which the next process makes the same events.
 
 use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cybermesh_client::Backoff;
 use cybermesh_ingest::source::Record;
 use cybermesh_proto::{Code, Kid, Refusal};
+use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, files};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::dead_line::{self, DeadLine};
 use super::file::{FileLog, existing};
 use super::journal::Journal;
 use super::lines::{Line, Log};
-use crate::cursor::{Cursor, MappedRecord, Outcome, Plan, Position, first_batch};
-use crate::{Mapping, Origin, StartAt};
+use crate::StartAt;
+use crate::cursor::{Cursor, Origin, Position};
+use crate::delivery::Feed;
+use crate::window::{Finished, Item};
 
+/// While a batch waits for the nodes, the source looks for rotations every 250 ms.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// The source warns when a batch has waited 3 s for the nodes, which usually take a fraction of a second.
+const WARN_AFTER: Duration = Duration::from_secs(3);
+/// The source repeats the warning after each rotation, and otherwise once a minute.
+const WARN_AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// Progress over filtered lines is saved once a second, because reading them again does no harm.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,22 +48,19 @@ struct State {
     input: Input,
     bookmark: Value,
     cursor: String,
-    read_at_ms: u64,
-}
-
-/// Consecutive lines of one file.
-pub(super) struct Lines {
-    file: String,
-    lines: Vec<Line>,
 }
 
 /// A log with its locked state file.
 pub(super) struct Follower {
     pub(super) log: Box<dyn Log>,
-    pub(super) cursor: Cursor,
+    source: String,
     input: Input,
-    /// The time at which the newest batch was first read. Events without a time or a year depend on it.
-    read_at_ms: u64,
+    /// The name of the file with the unfinished lines.
+    file: String,
+    backoff: Backoff,
+    watched_at: Instant,
+    /// The time of the last warning, and the number of unread rotated files at that time.
+    warned: Option<(Instant, Option<usize>)>,
     path: PathBuf,
     saved: Option<(State, Instant)>,
     _lock: File,
@@ -64,7 +68,13 @@ pub(super) struct Follower {
 
 impl Follower {
     /// Locks the state file, and opens the log. The starting point is on disk when the function returns.
-    pub(super) fn open(input: Input, begin: StartAt, path: &Path, producer: Kid) -> Result<Self, Failure> {
+    pub(super) fn open(
+        source: &str,
+        input: Input,
+        begin: StartAt,
+        path: &Path,
+        producer: Kid,
+    ) -> Result<(Self, Cursor), Failure> {
         let lock_path = path.with_added_extension("lock");
         let lock = files::open_to_append(&lock_path).map_err(|error| Failure::file(&lock_path, &error))?;
         let remedy =
@@ -80,12 +90,12 @@ impl Follower {
         // One process owns the state, so the cursor need not tell the mappings of two processes apart.
         let origin = Origin { producer, mapping: "-".into() };
         let mut cursor = Cursor::new(Position::default(), origin.clone());
-        let (mut bookmark, mut read_at_ms) = (Value::Null, 0);
+        let mut bookmark = Value::Null;
         if let Some(bytes) = existing(fs::read(path)).map_err(|error| Failure::file(path, &error))? {
             let state: State = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
             cursor = Cursor::parse(&state.cursor).ok_or_else(damaged)?.with_origin(origin);
             if state.input == input {
-                (bookmark, read_at_ms) = (state.bookmark, state.read_at_ms);
+                bookmark = state.bookmark;
             } else {
                 cursor.abandon();
             }
@@ -104,74 +114,37 @@ impl Follower {
                 Box::new(journal.map_err(|error| Failure::usage(error.to_string(), remedy))?)
             }
         };
-        let mut follower =
-            Self { log, cursor, input, read_at_ms, path: path.to_owned(), saved: None, _lock: lock };
-        follower.save()?;
-        Ok(follower)
-    }
 
-    /// Reads and maps the next batch. Returns `None` if no complete line waits.
-    pub(super) fn read(
-        &mut self,
-        mapping: &Mapping,
-        now_ms: u64,
-    ) -> io::Result<Option<(Lines, Vec<MappedRecord>)>> {
-        let open = self.cursor.open_until();
-        let (file, mut lines) = self.log.read(open)?;
-        let Some(first) = lines.first() else { return Ok(None) };
-        if open.is_none_or(|open| open.0 != first.position.0) {
-            self.cursor.abandon();
-            self.read_at_ms = now_ms;
-        }
-        let mapped = first_batch(lines.iter().map(|line| map(line, mapping, self.read_at_ms)));
-        if mapping.reader().is_some() {
-            lines.iter_mut().for_each(|line| line.text.clear());
-        }
-        Ok(Some((Lines { file, lines }, mapped)))
-    }
-
-    /// Stores the plan's numbers. The caller may sign the events when the function returns.
-    pub(super) fn reserve(&mut self, plan: &Plan) -> Result<(), Failure> {
-        self.cursor = plan.before.clone();
-        if plan.events.is_empty() { Ok(()) } else { self.save() }
-    }
-
-    /// Writes the dead letters, and moves beyond the finished lines.
-    pub(super) fn finish(&mut self, Lines { file, lines }: &Lines, outcome: Outcome) -> Result<(), Failure> {
-        let dead_line = |line: &Line| {
-            let refusal = outcome.dead_letters.get(&line.position)?;
-            Some(DeadLine::new(file, line, refusal, self.read_at_ms))
+        let mut follower = Self {
+            log,
+            source: source.to_owned(),
+            input,
+            file: String::new(),
+            backoff: Backoff::default(),
+            watched_at: Instant::now(),
+            warned: None,
+            path: path.to_owned(),
+            saved: None,
+            _lock: lock,
         };
-        let dead_lines: Vec<_> = lines.iter().filter_map(dead_line).collect();
-        if let Some(DeadLine { offset, reason, .. }) = dead_lines.first() {
-            let [dlq, older] = dead_line::beside(&self.path);
-            dead_line::append(&dlq, &older, &dead_lines).map_err(|error| Failure::file(&dlq, &error))?;
-            let (dead_letters, dlq) = (dead_lines.len(), dlq.display());
-            tracing::warn!(event = "gateway_dead_letters", dead_letters, file, offset, first = reason, %dlq);
-        }
-        let only_filtered = self.cursor.open_until().is_none() && dead_lines.is_empty();
-        self.cursor = outcome.cursor;
-        if outcome.finished > 0 {
-            self.log.advance(self.cursor.after);
-        }
-        if only_filtered { self.save_if_due() } else { self.save() }
+        follower.save(&cursor)?;
+        Ok((follower, cursor))
     }
 
-    pub(super) fn save_if_due(&mut self) -> Result<(), Failure> {
+    pub(super) fn save_if_due(&mut self, cursor: &Cursor) -> Result<(), Failure> {
         if self.saved.as_ref().is_some_and(|(_, at)| at.elapsed() < SAVE_INTERVAL) {
             Ok(())
         } else {
-            self.save()
+            self.save(cursor)
         }
     }
 
-    fn save(&mut self) -> Result<(), Failure> {
+    fn save(&mut self, cursor: &Cursor) -> Result<(), Failure> {
         let failed = |error: serde_json::Error| Failure::file(&self.path, &error.into());
         let state = State {
             input: self.input.clone(),
             bookmark: self.log.bookmark().map_err(failed)?,
-            cursor: self.cursor.to_string(),
-            read_at_ms: self.read_at_ms,
+            cursor: cursor.to_string(),
         };
         if self.saved.as_ref().is_none_or(|(saved, _)| *saved != state) {
             self.log.sync();
@@ -182,18 +155,87 @@ impl Follower {
     }
 }
 
-fn map(line: &Line, mapping: &Mapping, time_ms: u64) -> MappedRecord {
-    let events = if line.is_cut {
-        Err(Refusal::new(Code::EventTooLarge, format!("the line is longer than {} bytes", line.text.len())))
+impl Feed for Follower {
+    type Error = Failure;
+
+    async fn read(&mut self, cursor: &mut Cursor, newest: Option<Position>) -> Result<Vec<Item>, Failure> {
+        let open = cursor.open_until();
+        let (file, lines) = match self.log.read(open, newest) {
+            Ok(read) => read,
+            Err(error) => {
+                tracing::warn!(event = "gateway_retry", source = self.source.as_str(), %error);
+                self.backoff.wait().await;
+                return Ok(Vec::new());
+            }
+        };
+        let Some(first) = lines.first() else { return Ok(Vec::new()) };
+
+        self.file = file;
+        self.backoff = Backoff::default();
+        if open.is_some_and(|open| open.0 != first.position.0) {
+            cursor.abandon();
+        }
+        let now_ms = now_ms();
+        Ok(lines
+            .into_iter()
+            .map(|line| item(cursor.read_at_ms(line.position).unwrap_or(now_ms), line))
+            .collect())
+    }
+
+    async fn reserve(&mut self, cursor: &Cursor) -> Result<(), Failure> {
+        self.save(cursor)
+    }
+
+    async fn finish(&mut self, cursor: &Cursor, finished: &Finished) -> Result<(), Failure> {
+        self.log.advance(cursor.after);
+        self.warned = None;
+        let only_filtered =
+            finished.items.iter().all(|item| item.events().is_empty() && item.refusal.is_none());
+        if only_filtered { self.save_if_due(cursor) } else { self.save(cursor) }
+    }
+
+    fn place(&self, item: &Item) -> String {
+        format!("{}@{}", self.file, item.record.offset)
+    }
+
+    /// Opens each new file, so that no rotation takes its lines away.
+    fn on_wait(&mut self, waited: Duration) {
+        if self.watched_at.elapsed() < WATCH_INTERVAL {
+            return;
+        }
+        self.watched_at = Instant::now();
+
+        // The next read reports an error that lasts.
+        let backlog = self.log.watch().ok().flatten();
+        let rotated_files = backlog.map(|backlog| backlog.rotated_files);
+        let is_due =
+            self.warned.is_none_or(|(at, files)| files != rotated_files || at.elapsed() >= WARN_AGAIN_AFTER);
+        if is_due && waited >= WARN_AFTER {
+            self.warned = Some((Instant::now(), rotated_files));
+            tracing::warn!(
+                event = "gateway_behind",
+                source = self.source.as_str(),
+                unread_bytes = backlog.map(|backlog| backlog.bytes),
+                rotated_files,
+                note = "the log waits for the nodes or for a key; a rotation that deletes, compresses or truncates \
+                        unread lines can lose them"
+            );
+        }
+    }
+}
+
+fn item(time_ms: u64, line: Line) -> Item {
+    let mapped = if line.is_cut {
+        let note = format!("the line is longer than {} bytes", line.text.len());
+        Some(Err(Refusal::new(Code::EventTooLarge, note)))
     } else if line.text.trim_ascii().is_empty() {
-        Ok(Vec::new())
+        Some(Ok(Vec::new()))
     } else if line.is_fragment {
-        Err(Refusal::new(
-            Code::EventMalformed,
-            "the line is incomplete: it lacks its start or its line break",
-        ))
+        let note = "the line is incomplete: it lacks its start or its line break";
+        Some(Err(Refusal::new(Code::EventMalformed, note)))
     } else {
-        mapping.events(&Record { value: Some(line.text.clone()), time_ms, ..Record::default() })
+        None
     };
-    (line.position, events)
+    let record = Record { offset: line.offset, value: Some(line.text), time_ms, ..Record::default() };
+    Item { mapped, is_partial: line.is_cut || line.is_fragment, ..Item::new(line.position, record) }
 }

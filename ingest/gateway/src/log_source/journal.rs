@@ -11,10 +11,12 @@ use serde_json::Value;
 
 use super::lines::{Line, Log};
 use crate::StartAt;
-use crate::cursor::{PLAN_EVENTS_MAX, Position};
+use crate::cursor::Position;
 
-/// An entry has at most 128 KiB, twice an event, so the two queues of a batch's length take at most 64 MiB.
+/// An entry has at most 128 KiB, twice an event, so a full queue takes at most 64 MiB.
 const ENTRY_BYTES_MAX: u64 = 128 * 1024;
+/// The queue from `journalctl` and one read each have at most 512 entries, enough to fill the window.
+const ENTRIES_MAX: usize = 512;
 
 /// The progress in the journal.
 #[derive(Clone, Serialize, Deserialize)]
@@ -51,7 +53,7 @@ pub(super) struct Journal {
     bookmark: Bookmark,
     process: Option<Process>,
     /// The unfinished entries with their cursors. An overlong entry has none.
-    unfinished: VecDeque<(Line, Option<String>)>,
+    unfinished: VecDeque<(Position, Option<String>)>,
 }
 
 impl Journal {
@@ -76,7 +78,7 @@ fn start(matches: &[String], bookmark: &Bookmark) -> io::Result<Process> {
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child = spawned.map_err(|error| io::Error::other(format!("cannot run journalctl: {error}")))?;
     let mut input = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
-    let (lines, output) = sync_channel(PLAN_EVENTS_MAX);
+    let (lines, output) = sync_channel(ENTRIES_MAX);
     std::thread::Builder::new().name("journalctl".into()).spawn(move || {
         while let Ok(Some(line)) = Line::read(&mut input, Position::default(), ENTRY_BYTES_MAX)
             && lines.send(line).is_ok()
@@ -94,17 +96,19 @@ fn normalize(text: &mut Vec<u8>) -> Option<String> {
 }
 
 impl Log for Journal {
-    fn read(&mut self, _: Option<Position>) -> io::Result<(String, Vec<Line>)> {
+    fn read(&mut self, _: Option<Position>, _: Option<Position>) -> io::Result<(String, Vec<Line>)> {
         let mut process = match self.process.take() {
             Some(process) => process,
             None => start(&self.matches, &self.bookmark)?,
         };
-        while self.unfinished.len() < PLAN_EVENTS_MAX {
+        let mut lines = Vec::new();
+        while lines.len() < ENTRIES_MAX {
             let mut line = match process.output.try_recv() {
                 Ok(line) => line,
                 Err(TryRecvError::Empty) => break,
+                // The next process begins at the bookmark, which must first pass the unfinished entries.
+                Err(TryRecvError::Disconnected) if !self.unfinished.is_empty() => break,
                 Err(TryRecvError::Disconnected) => {
-                    self.unfinished.clear();
                     return Err(io::Error::other(
                         "journalctl has ended; check the matches, and that this user is in the group systemd-journal",
                     ));
@@ -123,17 +127,19 @@ impl Log for Journal {
             line.offset = process.entries;
             process.entries = process.entries.saturating_add(1);
             line.position = Position(0, process.entries);
-            self.unfinished.push_back((line, cursor));
+            self.unfinished.push_back((line.position, cursor));
+            lines.push(line);
         }
         self.process = Some(process);
-        Ok(("journal".into(), self.unfinished.iter().map(|(line, _)| line.clone()).collect()))
+        Ok(("journal".into(), lines))
     }
 
     fn advance(&mut self, to: Position) {
-        let finished = self.unfinished.partition_point(|(line, _)| line.position <= to);
-        if let Some((line, cursor)) = self.unfinished.drain(..finished).rfind(|(_, cursor)| cursor.is_some())
+        let finished = self.unfinished.partition_point(|(position, _)| *position <= to);
+        if let Some((position, cursor)) =
+            self.unfinished.drain(..finished).rfind(|(_, cursor)| cursor.is_some())
         {
-            self.bookmark.entries = line.position.1;
+            self.bookmark.entries = position.1;
             self.bookmark.cursor = cursor;
         }
     }

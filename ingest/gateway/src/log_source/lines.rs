@@ -64,9 +64,9 @@ pub(super) struct Backlog {
 
 /// A log whose lines can be read again until the source has finished them.
 pub(super) trait Log: Send {
-    /// Returns the first unfinished lines, all from one file, with that file's name. The file of the position `open`
-    /// comes first. The call does not wait for lines.
-    fn read(&mut self, open: Option<Position>) -> io::Result<(String, Vec<Line>)>;
+    /// Returns the next lines with the name of their file, and does not wait. Only one file has unfinished lines, of which
+    /// `newest` is the last. Without such lines, the file of the position `open` comes first.
+    fn read(&mut self, open: Option<Position>, newest: Option<Position>) -> io::Result<(String, Vec<Line>)>;
 
     /// Finishes the lines of one file up to this position.
     fn advance(&mut self, to: Position);

@@ -9,11 +9,15 @@ use std::time::{Duration, SystemTime};
 use cybermesh_client::submitter::Fate;
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::{Code, Digest, Kid};
+use futures::executor::block_on;
 use tempfile::TempDir;
 
 use super::rotation::{Facts, Marks, Place, is_rotated_name};
-use super::{DeadLine, Follower, Input};
-use crate::{BatchKeys, Mapping, Settings, StartAt};
+use super::{Follower, Input};
+use crate::cursor::Slot;
+use crate::delivery::Feed as _;
+use crate::window::Window;
+use crate::{Conditions, Mapping, Settings, StartAt};
 
 /// A line gives one event for each of its hosts. The events have no time but that of their reading.
 const SETTINGS: &str = "network = 'n'\ntenant = 't'\n[[source]]\nfile = 'log'\nnumber = 1\neach = 'record.hosts'
@@ -30,8 +34,9 @@ struct Host {
     folder: TempDir,
     mapping: Mapping,
     begin: StartAt,
-    gateway: Option<Follower>,
-    now_ms: u64,
+    gateway: Option<(Follower, Window)>,
+    /// The place and the code of each refused line.
+    refused: Vec<(String, Code)>,
     /// The bytes of the event that has used each number.
     chain: BTreeMap<u64, Vec<u8>>,
 }
@@ -44,7 +49,7 @@ impl Host {
             mapping,
             begin,
             gateway: None,
-            now_ms: 1,
+            refused: Vec::new(),
             chain: BTreeMap::new(),
         }
     }
@@ -61,8 +66,19 @@ impl Host {
         fs::rename(self.path(from), self.path(to)).unwrap();
     }
 
-    fn open(&self, log: &str) -> Result<Follower, cybermesh_service::Failure> {
-        Follower::open(Input::File(self.path(log)), self.begin, &self.path("state"), Kid(Digest::ZERO))
+    fn open(&self, log: &str) -> Result<(Follower, Window), cybermesh_service::Failure> {
+        let (follower, cursor) = Follower::open(
+            log,
+            Input::File(self.path(log)),
+            self.begin,
+            &self.path("state"),
+            Kid(Digest::ZERO),
+        )?;
+        Ok((follower, Window::new(cursor, 64)))
+    }
+
+    fn place(&self, log: &str, offset: u64) -> String {
+        format!("{}@{offset}", self.path(log).display())
     }
 
     fn start(&mut self) -> &mut Self {
@@ -71,34 +87,56 @@ impl Host {
         self
     }
 
-    /// Processes one batch, and calls `meanwhile` while the nodes decide. Returns whether the log had lines.
+    /// Sends up to three batches, and calls `meanwhile` while the first is in flight. Returns whether the log had lines.
     fn step(&mut self, kill: Kill, meanwhile: impl FnOnce(&Self)) -> bool {
-        let mut gateway = self.gateway.take().unwrap();
-        self.now_ms += 1;
-        gateway.log.watch().unwrap();
-        let Some((lines, mapped)) = gateway.read(&self.mapping, self.now_ms).unwrap() else {
-            self.gateway = Some(gateway);
-            return false;
-        };
-        let highest_seq = self.chain.keys().next_back().copied().unwrap_or(0);
-        let plan = gateway.cursor.plan(mapped, (64, &BatchKeys::default()), highest_seq, |_| Ok(()));
-        gateway.reserve(&plan).unwrap();
+        let (mut follower, mut window) = self.gateway.take().unwrap();
+        let mut batches = Vec::from_iter(self.send(&mut follower, &mut window, kill));
+        let had_lines = window.newest().is_some();
+        meanwhile(self);
+        for _ in 0..2 {
+            batches.extend(self.send(&mut follower, &mut window, kill));
+        }
+        if kill != Kill::Never {
+            return had_lines;
+        }
+
+        for first in batches.into_iter().rev() {
+            window.on_fates(first, vec![Fate::Decided { outcome: Code::EventApplied, height: 1 }; 100]);
+        }
+        if let Some(finished) = window.take_finished() {
+            for item in &finished.items {
+                self.refused
+                    .extend(item.refusal.as_ref().map(|refusal| (follower.place(item), refusal.code)));
+            }
+            block_on(follower.finish(&window.cursor, &finished)).unwrap();
+        }
+        self.gateway = Some((follower, window));
+        had_lines
+    }
+
+    fn send(&mut self, follower: &mut Follower, window: &mut Window, kill: Kill) -> Option<Slot> {
+        follower.log.watch().unwrap();
+        if window.wants_records() {
+            let newest = window.newest();
+            let items = block_on(follower.read(&mut window.cursor, newest)).unwrap();
+            window.push(items);
+        }
+        let count = window.map_next(&self.mapping, 100);
+        if count == 0 {
+            return None;
+        }
+
+        let (first, events) = window.number(count, &self.mapping, &Conditions::default())?;
+        block_on(follower.reserve(&window.cursor)).unwrap();
         let sent = if let Kill::AfterSending(sent) = kill { sent } else { usize::MAX };
-        for event in plan.events.iter().take(sent) {
+        for event in events.iter().take(sent) {
             assert_eq!(
                 self.chain.entry(event.seq).or_insert(event.bytes.clone()),
                 &event.bytes,
                 "a reused number"
             );
         }
-        meanwhile(self);
-        gateway.log.watch().unwrap();
-        if kill == Kill::Never {
-            let fates = vec![Fate::Decided { outcome: Code::EventApplied, height: 1 }; plan.events.len()];
-            gateway.finish(&lines, plan.outcome(fates)).unwrap();
-            self.gateway = Some(gateway);
-        }
-        true
+        Some(first)
     }
 
     /// Reads all lines, and returns the subjects of all events so far.
@@ -150,11 +188,10 @@ fn invalid_and_overlong_lines_become_dead_letters_with_their_offsets() {
     let mut host = Host::new(StartAt::Newest);
     host.start().append("log", &format!("{}{{\n{}\n\n{}", line("a"), "x".repeat(3 << 20), line("b")));
     assert_eq!(host.subjects(), ["a", "b"]);
-    let text = fs::read_to_string(host.path("state.dlq")).unwrap();
-    let dead: Vec<DeadLine> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let found: Vec<_> = dead.iter().map(|dead| (dead.offset, dead.code.as_str(), dead.line.len())).collect();
-    assert_eq!(found, [(16, "event.malformed", 1), (18, "event.too_large", 65_536)]);
-    assert_eq!(Path::new(&dead[0].file), host.path("log"));
+    assert_eq!(
+        host.refused,
+        [(host.place("log", 16), Code::EventMalformed), (host.place("log", 18), Code::EventTooLarge)]
+    );
 }
 
 #[test]
@@ -165,14 +202,21 @@ fn unfinished_line_of_a_rotated_file_becomes_a_dead_letter_and_so_does_its_late_
     host.rename("log", "log.1");
     host.append("log", &line("b"));
     assert_eq!(host.subjects(), ["a", "b"]);
-    assert!(!host.path("state.dlq").exists(), "the writer may still finish the line");
+    assert!(host.refused.is_empty(), "the writer may still finish the line");
     append_to(&host.path("log.1")).set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
     assert_eq!(host.subjects(), ["a", "b"]);
     host.append("log.1", &(line("rest") + &line("c")));
     assert_eq!(host.start().subjects(), ["a", "b", "c"]);
-    let text = fs::read_to_string(host.path("state.dlq")).unwrap();
-    let offsets = text.lines().map(|line| serde_json::from_str::<DeadLine>(line).unwrap().offset);
-    assert_eq!(Vec::from_iter(offsets), [16, 33]);
+    assert_eq!(host.refused, [16, 33].map(|offset| (host.place("log.1", offset), Code::EventMalformed)));
+}
+
+#[test]
+fn line_is_sent_while_an_earlier_batch_waits_and_a_crash_repeats_both() {
+    let mut host = Host::new(StartAt::Newest);
+    host.start().append("log", &line("a"));
+    host.step(Kill::AfterSending(1), |host| host.append("log", &line("b")));
+    assert_eq!(host.chain.len(), 2);
+    assert_eq!(host.start().subjects(), ["a", "b"]);
 }
 
 #[test]

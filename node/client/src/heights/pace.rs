@@ -1,100 +1,89 @@
-//! Tells a slow node from an idle chain.
+//! Decides when a slow stream gets a rival. Rivals that do not help become rare, because the cause is then the
+//! client's own link or machine.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cybermesh_proto::{Height, TimeUs};
-use tokio::sync::Notify;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+use tokio::time::Instant;
 
-use super::queries::Queries;
-
+/// A waiting source checks its stream once a second.
+pub(super) const PERIOD: Duration = Duration::from_secs(1);
 /// A stream that is behind must advance twice as fast as the chain, so that a node cannot keep the sink behind.
 const CATCH_UP_FACTOR: u32 = 2;
-/// A stream that delivers heights younger than 5 s is up to date, without a question to another node.
-const FRESH_MS: u64 = 5000;
+/// A rival has two checks to overtake a stream that advances.
+const TRIAL_CHECKS: u32 = 2;
+/// The pause between rivals doubles up to 32 checks, and shrinks by one with each good check.
+const PAUSE_CHECKS_MAX: u32 = 32;
+/// A stream fails after 120 checks without its next height, so that a large block also passes a slow link.
+const STALLED_CHECKS_MAX: u32 = 120;
 
-/// The progress of one stream between two checks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Verdict {
+    Wait,
+    /// A stream from the next node replaces the rival, if there is one.
+    OpenRival,
+    CloseRival,
+    GiveUp,
+}
+
+/// The progress of a source between its checks.
 pub(super) struct Pace {
-    ticks: Interval,
-    /// The newest height that was known to be certified at the previous check.
+    checked_at: Instant,
+    /// The highest height that should have arrived.
     due: Height,
     /// The block time of the newest delivered height, now and at the previous check.
     reached: TimeUs,
     reached_before: TimeUs,
+    /// The number of checks since the last rival began, and the number that the next rival waits for.
+    since_rival: u32,
+    pause: u32,
+    /// The number of failed checks since the last delivered height.
+    stalled: u32,
 }
 
 impl Pace {
-    pub(super) fn new(period: Duration) -> Self {
-        let mut ticks = interval_at(Instant::now() + period, period);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { ticks, due: Height::ZERO, reached: TimeUs::ZERO, reached_before: TimeUs::ZERO }
-    }
-
-    /// Waits until the next check is due.
-    pub(super) async fn tick(&mut self) {
-        self.ticks.tick().await;
+    pub(super) const fn new(now: Instant) -> Self {
+        Self {
+            checked_at: now,
+            due: Height::ZERO,
+            reached: TimeUs::ZERO,
+            reached_before: TimeUs::ZERO,
+            since_rival: 0,
+            pause: 0,
+            stalled: 0,
+        }
     }
 
     /// Records the block time of a delivered height.
     pub(super) const fn advance(&mut self, time: TimeUs) {
         self.reached = time;
+        self.stalled = 0;
     }
 
-    /// Returns whether a fresh height has arrived since the previous check.
-    pub(super) fn is_live(&self, now_ms: u64) -> bool {
-        self.reached != self.reached_before && now_ms.abs_diff(self.reached.get() / 1000) < FRESH_MS
-    }
-
-    /// Returns whether the node has owed the height `next` for a whole period without catching up.
-    pub(super) fn is_too_slow(&mut self, next: Height, certified: Height) -> bool {
+    /// Judges a stream that waits for `next`, when `due` should have arrived.
+    pub(super) fn check(&mut self, next: Height, due: Height, now: Instant) -> Verdict {
+        let elapsed = now.duration_since(self.checked_at).max(PERIOD);
         let advanced = Duration::from_micros(self.reached.get().saturating_sub(self.reached_before.get()));
-        let is_behind = next <= self.due;
-        self.due = certified;
+        self.checked_at = now;
         self.reached_before = self.reached;
-        is_behind && advanced < self.ticks.period() * CATCH_UP_FACTOR
-    }
-}
+        self.due = self.due.max(due);
+        self.since_rival = self.since_rival.saturating_add(1);
+        if next > self.due || advanced >= elapsed * CATCH_UP_FACTOR {
+            self.pause = self.pause.saturating_sub(1);
+            return Verdict::CloseRival;
+        }
 
-/// A task that asks the nodes in turn for their newest height. A hanging node thus delays no stream.
-pub(super) struct Watcher {
-    newest: Arc<AtomicU64>,
-    wanted: Arc<Notify>,
-    task: JoinHandle<()>,
-}
-
-impl Watcher {
-    pub(super) fn start(queries: Queries) -> Self {
-        let newest = Arc::new(AtomicU64::new(0));
-        let wanted = Arc::new(Notify::new());
-        let task = tokio::spawn(watch(queries, Arc::clone(&newest), Arc::clone(&wanted)));
-        Self { newest, wanted, task }
-    }
-
-    pub(super) fn ask_next_node(&self) {
-        self.wanted.notify_one();
-    }
-
-    /// Returns the highest height that any node has proven so far.
-    pub(super) fn newest(&self) -> Height {
-        Height::new(self.newest.load(Ordering::Relaxed))
-    }
-}
-
-impl Drop for Watcher {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-async fn watch(mut queries: Queries, newest: Arc<AtomicU64>, wanted: Arc<Notify>) {
-    // The first stream comes from the first node, so the task begins with the second.
-    for node in queries.nodes.clone().into_iter().cycle().skip(1) {
-        wanted.notified().await;
-        if let Ok(Some(decision)) = queries.status(&node).await.map(|status| status.newest) {
-            newest.fetch_max(decision.height.get(), Ordering::Relaxed);
+        self.stalled += 1;
+        if self.stalled >= STALLED_CHECKS_MAX {
+            Verdict::GiveUp
+        } else if self.since_rival >= self.pause {
+            self.since_rival = 0;
+            self.pause = (self.pause * 2).clamp(1, PAUSE_CHECKS_MAX);
+            Verdict::OpenRival
+        } else if self.since_rival >= TRIAL_CHECKS && !advanced.is_zero() {
+            Verdict::CloseRival
+        } else {
+            Verdict::Wait
         }
     }
 }
@@ -103,35 +92,50 @@ async fn watch(mut queries: Queries, newest: Arc<AtomicU64>, wanted: Arc<Notify>
 mod tests {
     use super::*;
 
-    /// Runs three checks, 2 s apart, on a chain with one block a second. Each pair has the number of delivered heights
-    /// and the newest certified height.
-    fn too_slow(checks: [(u64, u64); 3]) -> [bool; 3] {
-        let mut pace = Pace::new(Duration::from_secs(2));
-        checks.map(|(delivered, certified)| {
-            pace.advance(TimeUs::new(delivered * 1_000_000));
-            pace.is_too_slow(Height::new(delivered + 1), Height::new(certified))
-        })
+    /// Runs 120 checks on a chain with one block a second, and returns the seconds with this verdict. `heights` gives
+    /// the delivered and the due height of each second.
+    fn seconds_with(verdict: Verdict, heights: fn(u64) -> (u64, u64)) -> Vec<u64> {
+        let start = Instant::now();
+        let mut pace = Pace::new(start);
+        let mut seconds = Vec::new();
+        for second in 1..=120 {
+            let (delivered, due) = heights(second);
+            if delivered > heights(second - 1).0 {
+                pace.advance(TimeUs::new(delivered * 1_000_000));
+            }
+            let now = start + Duration::from_secs(second);
+            if pace.check(Height::new(delivered + 1), Height::new(due), now) == verdict {
+                seconds.push(second);
+            }
+        }
+        seconds
     }
 
-    #[tokio::test]
-    async fn idle_chain_a_live_stream_and_a_fast_catch_up_keep_the_node() {
-        assert_eq!(too_slow([(9, 9), (9, 9), (9, 9)]), [false; 3]);
-        assert_eq!(too_slow([(9, 10), (11, 12), (13, 14)]), [false; 3]);
-        assert_eq!(too_slow([(10, 900), (20, 902), (30, 904)]), [false; 3]);
+    #[test]
+    fn idle_chain_a_live_stream_and_a_fast_catch_up_get_no_rival() {
+        assert_eq!(seconds_with(Verdict::CloseRival, |_| (9, 9)).len(), 120);
+        assert_eq!(seconds_with(Verdict::CloseRival, |second| (second, second)).len(), 120);
+        assert_eq!(seconds_with(Verdict::CloseRival, |second| (5 * second, 900 + second)).len(), 120);
     }
 
-    #[tokio::test]
-    async fn stream_is_live_only_while_fresh_heights_arrive() {
-        let mut pace = Pace::new(Duration::from_secs(2));
-        pace.advance(TimeUs::new(100_000_000));
-        assert_eq!([101_000, 106_000, 90_000].map(|now_ms| pace.is_live(now_ms)), [true, false, false]);
-        assert!(!pace.is_too_slow(Height::new(2), Height::ZERO));
-        assert!(!pace.is_live(101_000));
+    #[test]
+    fn steadily_late_stream_gets_a_rival_at_once_and_then_rarely_and_briefly() {
+        let late = |second| (second, second + 8);
+        assert_eq!(seconds_with(Verdict::OpenRival, late), [1, 2, 4, 8, 16, 32, 64, 96]);
+        assert_eq!(seconds_with(Verdict::Wait, late), [3, 5, 9, 17, 33, 65, 97]);
+        assert!(seconds_with(Verdict::GiveUp, late).is_empty());
     }
 
-    #[tokio::test]
-    async fn silent_or_dripping_node_is_too_slow_one_period_after_a_newer_height_is_known() {
-        assert_eq!(too_slow([(9, 9), (9, 10), (9, 10)]), [false, false, true]);
-        assert_eq!(too_slow([(10, 900), (12, 902), (14, 904)]), [false, true, true]);
+    #[test]
+    fn silent_stream_keeps_a_rival_although_some_nodes_show_old_heights_and_fails_at_last() {
+        let silent = |second| (9, 9 + second % 2);
+        assert!(seconds_with(Verdict::CloseRival, silent).is_empty());
+        assert_eq!(seconds_with(Verdict::GiveUp, silent), [120]);
+    }
+
+    #[test]
+    fn stream_that_was_on_time_for_a_while_gets_rivals_quickly_again() {
+        let twice_late = |second| (second, if (40..118).contains(&second) { second } else { second + 8 });
+        assert!(seconds_with(Verdict::OpenRival, twice_late).ends_with(&[32, 118, 119]));
     }
 }

@@ -1,17 +1,18 @@
 //! The short calls that a source makes beside its stream. Each call has a deadline.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::{ChainId, Epoch, Height};
+use cybermesh_proto::{Epoch, Height};
+use cybermesh_verify::LightClient;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::{Channels, Client, ClientError, Endpoint};
+use crate::{Client, ClientError, Cluster, Endpoint};
 
 /// A node has 10 s for a short call, which leaves time for a new connection and for its rate limit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,11 +22,11 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The nodes of one sink, with a connection to each node whose last call succeeded.
 pub(super) struct Queries {
     pub(super) sink: String,
-    pub(super) channels: Channels,
-    pub(super) nodes: Vec<Endpoint>,
-    chain: ChainId,
+    pub(super) cluster: Cluster,
     /// The connections by address.
-    clients: BTreeMap<String, Client>,
+    clients: Mutex<BTreeMap<String, Client>>,
+    /// The verified epochs. They outlive a stream, so the next node cannot use keys that are known to be retired.
+    epochs: Mutex<Option<LightClient>>,
 }
 
 /// The heights of one node.
@@ -39,33 +40,42 @@ pub(super) struct KeptHeights {
 }
 
 impl Queries {
-    pub(super) fn new(sink: &str, channels: Channels, nodes: Vec<Endpoint>, chain: ChainId) -> Self {
-        Self { sink: sink.to_owned(), channels, nodes, chain, clients: BTreeMap::new() }
-    }
-
-    /// Returns a copy without the connections.
-    pub(super) fn unconnected(&self) -> Self {
-        Self::new(&self.sink, self.channels.clone(), self.nodes.clone(), self.chain)
+    pub(super) fn new(sink: &str, cluster: Cluster) -> Self {
+        Self { sink: sink.to_owned(), cluster, clients: Mutex::default(), epochs: Mutex::default() }
     }
 
     /// Takes the connection out of the map, so that a failed or cancelled call closes it.
-    async fn take(&mut self, node: &Endpoint) -> Result<Client, ClientError> {
-        match self.clients.remove(&node.grpc) {
+    async fn take(&self, node: &Endpoint) -> Result<Client, ClientError> {
+        let connected = lock(&self.clients).remove(&node.grpc);
+        match connected {
             Some(client) => Ok(client),
-            None => within(node, Client::connect(&self.channels, node, self.chain)).await,
+            None => within(node, Client::connect(&self.cluster.channels, node, self.cluster.chain)).await,
         }
     }
 
-    pub(super) async fn genesis(&mut self, node: &Endpoint) -> Result<TrustedGenesis, ClientError> {
+    /// Returns the epochs with which a new stream begins. The first stream asks its node for the genesis.
+    pub(super) async fn epochs(&self, node: &Endpoint) -> Result<LightClient, ClientError> {
+        if let Some(known) = lock(&self.epochs).clone() {
+            return Ok(known);
+        }
         let client = self.take(node).await?;
         let genesis = client.light_client().genesis().clone();
-        self.clients.insert(node.grpc.clone(), client);
-        Ok(genesis)
+        lock(&self.clients).insert(node.grpc.clone(), client);
+        Ok(LightClient::new(genesis))
+    }
+
+    /// Keeps the epochs of a stream if they reach further than the known epochs.
+    pub(super) fn remember(&self, epochs: &LightClient) {
+        let reach = |epochs: &LightClient| (epochs.epoch(), epochs.has_ended(epochs.epoch()));
+        let mut known = lock(&self.epochs);
+        if known.as_ref().is_none_or(|known| reach(known) < reach(epochs)) {
+            *known = Some(epochs.clone());
+        }
     }
 
     /// Returns unverified epoch changes.
     pub(super) async fn epoch_changes(
-        &mut self,
+        &self,
         node: &Endpoint,
         from: Epoch,
     ) -> Result<Vec<Vec<u8>>, ClientError> {
@@ -75,45 +85,37 @@ impl Queries {
             reply.map_err(|status| ClientError::from_status(&node.name, &status))
         };
         let changes = within(node, call).await?.into_inner().epoch_changes;
-        self.clients.insert(node.grpc.clone(), client);
+        lock(&self.clients).insert(node.grpc.clone(), client);
         Ok(changes)
     }
 
     /// Returns the heights of a node, and logs an invalid reply.
-    pub(super) async fn status(&mut self, node: &Endpoint) -> Result<KeptHeights, ClientError> {
+    pub(super) async fn status(&self, node: &Endpoint) -> Result<KeptHeights, ClientError> {
         let mut client = self.take(node).await.inspect_err(|error| self.log_if_invalid(error))?;
         let reply = within(node, client.status()).await;
         let (status, newest) = reply.inspect_err(|error| self.log_if_invalid(error))?;
         let faults = client.light_client().committee().set.f();
-        self.clients.insert(node.grpc.clone(), client);
+        lock(&self.clients).insert(node.grpc.clone(), client);
         Ok(KeptHeights { newest, oldest: Height::new(status.oldest_items), faults })
     }
 
     /// Asks all nodes at once, and returns the highest proven decision, or the error of each node.
-    pub(super) async fn newest(&mut self) -> Result<Decision, Vec<(Endpoint, ClientError)>> {
+    pub(super) async fn newest(&self) -> Result<Decision, Vec<(Endpoint, ClientError)>> {
         let mut calls = FuturesUnordered::new();
-        for node in self.nodes.clone() {
-            let mut own = self.unconnected();
-            own.clients.extend(self.clients.remove_entry(&node.grpc));
-            calls.push(async move {
-                let status = own.status(&node).await;
-                (node, own.clients, status)
-            });
+        for node in &self.cluster.nodes {
+            calls.push(async move { (node, self.status(node).await) });
         }
         let (mut proven, mut failures, mut faults) = (Vec::new(), Vec::new(), 0);
         // The connection and the call each have a deadline, so this one passes only after it was lowered.
         let mut deadline = Instant::now() + CALL_TIMEOUT * 3;
-        while let Ok(Some((node, clients, status))) = timeout_at(deadline, calls.next()).await {
-            self.clients.extend(clients);
+        while let Ok(Some((node, status))) = timeout_at(deadline, calls.next()).await {
             match status {
                 Ok(KeptHeights { newest: Some(decision), faults: tolerated, .. }) => {
                     proven.push(decision);
                     faults = tolerated.max(faults);
                 }
-                Ok(_) => {
-                    failures.push((node.clone(), unreachable(&node, "it has no certified decision yet")))
-                }
-                Err(error) => failures.push((node, error)),
+                Ok(_) => failures.push((node.clone(), unreachable(node, "it has no certified decision yet"))),
+                Err(error) => failures.push((node.clone(), error)),
             }
             if proven.len() > faults || (!proven.is_empty() && calls.len() <= faults) {
                 deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
@@ -127,6 +129,10 @@ impl Queries {
             tracing::warn!(event = "node_reply_invalid", sink = %self.sink, %node, reason = %refusal);
         }
     }
+}
+
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Ends a call that takes longer than [`CALL_TIMEOUT`].

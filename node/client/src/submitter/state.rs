@@ -1,37 +1,31 @@
 //! Reads the proven state of a stream: its used numbers, the rights of its key, and its tenant's policies and readers.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cybermesh_keys::{KeySet, SignError};
 use cybermesh_model::in_force::InForce;
-use cybermesh_model::rows::{KeyRow, Policies, ProducerId, Row, RowName, Space, Stream, Terms, decode, keys};
+use cybermesh_model::rows::{KeyRow, Policies, ProducerId, RowName, Space, Stream, Terms, decode, keys};
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event::BareEvent;
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::{Code, Kid, Refusal};
-use tokio::time::timeout;
 
-use crate::readers::check_recent;
-use crate::{BundleSize, Client, DenyClauses, KeySigner, Place, UnsignedEvent};
+use crate::nodes::Nodes;
+use crate::race::{Order, Race};
+use crate::{BundleSize, ClientError, DenyClauses, KeySigner, UnsignedEvent};
 
-/// One node gets 15 s to decide and prove a batch.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The result of a request to one node. After an error, the submitter asks the next node.
-pub(super) type Attempt<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+/// A sender may wait for each fate, so reads are gathered only for 1 ms.
+const PROOF_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The proven state of a stream and its key at a recent height.
 pub struct StreamState {
-    pub(super) height: u64,
-    /// The time of that height's decision, in ms since 1970.
+    /// The time of the height's decision, in ms since 1970.
     pub decided_at_ms: u64,
     /// The used sequence numbers.
     pub stream: Stream,
-    /// The tenant of the key, which is the scope of the stream's rows.
-    pub(super) tenant: String,
+
     pub(super) terms: Terms,
     /// The chain's limit for an event, which may be below the protocol's.
     pub(super) event_bytes_max: usize,
@@ -51,25 +45,10 @@ impl StreamState {
         self.deny_clauses.check(BareEvent::decode(event.bytes.clone())?.event())
     }
 
-    /// Signs events in bundles for Kafka. No refusal comes back from there, so an event that the nodes would refuse
-    /// travels alone, and its dead letter contains no other event. A bundle has one type, because the key may lose a type
-    /// while the bundle waits.
-    pub fn sign_for_bus(
-        &self,
-        keys: &KeySet,
-        mut events: Vec<UnsignedEvent>,
-    ) -> Result<Vec<Vec<u8>>, SignError> {
-        let mut rest = events.iter_mut().peekable();
-        while let Some(event) = rest.next() {
-            if self.check_admission(event).is_err() {
-                event.place = Place::Alone;
-            } else if event.place == Place::Any
-                && rest.peek().is_some_and(|next| next.event_type != event.event_type)
-            {
-                event.place = Place::Last;
-            }
-        }
-        Ok(self.bundle_size.sign(keys, events)?.into_iter().map(|(bundle, _)| bundle).collect())
+    /// Returns a short hash that changes whenever [`Self::check`] may refuse other events.
+    pub fn fingerprint(&self) -> String {
+        let inputs = format!("{:?} {}", self.terms.types, self.deny_clauses.fingerprint());
+        sha256(&[inputs.as_bytes()]).to_string().chars().take(16).collect()
     }
 
     /// Refuses an event that the nodes would refuse again and again, which would block its source.
@@ -89,86 +68,92 @@ impl StreamState {
     }
 }
 
-pub(super) async fn within_timeout<T>(attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
-    timeout(ATTEMPT_TIMEOUT, attempt).await.map_err(|_| "the node did not finish in time")?
-}
-
-pub(super) async fn read_row<R: Row>(
-    client: &mut Client,
-    key: Vec<u8>,
-    height: u64,
-) -> Attempt<(Decision, Option<R>)> {
-    let proven = client.row(key.clone(), height).await?;
-    let row = proven.proof.value.map(|value| decode::<R>(&key, value.as_slice())).transpose();
-    Ok((proven.decision, row.map_err(|error| error.to_string())?))
-}
-
 /// Asks each node once, until one shows a recent state of the stream.
 pub async fn first_recent_state(signer: &KeySigner, stream: u32) -> Result<StreamState, String> {
-    let cluster = &signer.cluster;
-    let mut last_error = "no node is configured".to_owned();
-    for node in &cluster.nodes {
-        let state = within_timeout(async {
-            let mut client = Client::connect(&cluster.channels, node, cluster.chain).await?;
-            read_state(&mut client, signer.kid(), stream, &signer.readers).await
-        });
-        match state.await {
-            Ok(state) => return Ok(state),
-            Err(error) => last_error = format!("{}: {error}", node.name),
+    let reader = StateReader::new(signer, stream);
+    let order = Order::new(signer.cluster.nodes.len());
+    let mut race = Race::new(&order, |node| reader.read(node));
+    let mut failed = BTreeSet::new();
+    loop {
+        let (node, state) = race.next().await;
+        failed.insert(node);
+        if state.is_ok() || failed.len() == signer.cluster.nodes.len() {
+            return state
+                .map_err(|error| format!("no node shows a recent state of stream {stream}; {error}"));
         }
     }
-    Err(format!("no node shows a recent state of stream {stream}; {last_error}"))
 }
 
-pub(super) async fn read_state(
-    client: &mut Client,
+/// Reads the state of one stream.
+pub(super) struct StateReader {
+    pub(super) nodes: Nodes,
     kid: Kid,
     stream: u32,
-    reader_names: &[String],
-) -> Attempt<StreamState> {
-    let (decision, key) = read_row::<KeyRow>(client, RowName::Key(kid).key(), 0).await?;
-    let decided_at_ms = decision.time_us.get() / 1000;
-    check_recent(&decision).map_err(|failure| format!("{}; {}", failure.what, failure.next_step()))?;
-    let unknown = || format!("the key {kid} is not registered, or was revoked");
-    let key = key.ok_or_else(unknown)?;
-    let terms = key.at(decision.height).ok_or_else(unknown)?.clone();
-    let tenant = key.tenant.to_string();
-    let producer = ProducerId { tenant: &tenant, kid };
-    let height = decision.height.get();
-    let (_, stream) = read_row::<Stream>(client, keys::stream(producer, stream), height).await?;
-    let mut policies = Vec::new();
-    for scope in [ALL_TENANTS, &tenant] {
-        policies.extend(read_row::<Policies>(client, keys::subtree(Space::Policies, scope), height).await?.1);
+    readers: Vec<String>,
+    /// The key's tenant, which never changes.
+    tenant: OnceLock<String>,
+}
+
+impl StateReader {
+    pub(super) fn new(signer: &KeySigner, stream: u32) -> Self {
+        let nodes = Nodes::new(signer.cluster.beginning_at(None), PROOF_INTERVAL);
+        Self { nodes, kid: signer.kid(), stream, readers: signer.readers.clone(), tenant: OnceLock::new() }
     }
-    let mut readers = BTreeMap::new();
-    for name in reader_names {
-        let (_, reader) = read_row::<Reader>(client, keys::reader(&tenant, name), height).await?;
-        readers.extend(reader.map(|reader| (name.clone(), reader)));
+
+    pub(super) async fn read(&self, node: usize) -> Result<StreamState, ClientError> {
+        let tenant = self.tenant(node).await?;
+        let of_key = RowName::Key(self.kid).key();
+        let of_stream = keys::stream(ProducerId { tenant, kid: self.kid }, self.stream);
+        let of_policies = [ALL_TENANTS, tenant].map(|scope| keys::subtree(Space::Policies, scope));
+        let of_readers = Vec::from_iter(self.readers.iter().map(|name| keys::reader(tenant, name)));
+        let wanted =
+            [&of_key, &of_stream].into_iter().chain(&of_policies).chain(&of_readers).cloned().collect();
+        let rows = self.nodes.recent_rows(node, wanted).await?;
+
+        let key: KeyRow = rows.get(&of_key)?.ok_or_else(|| self.unknown_key(node))?;
+        let terms = key.at(rows.decision.height).ok_or_else(|| self.unknown_key(node))?.clone();
+        let policies = InForce::new(rows.present::<Policies>(&of_policies)?);
+        let bundle_size = policies.all_quotas().fold(BundleSize::MAX, |size, (.., quota)| {
+            size.at_most(quota.events.map(|rate| rate.amount), quota.bytes.map(|rate| rate.amount))
+        });
+
+        let mut readers: Vec<Reader> = rows.present(&of_readers)?;
+        if readers.len() < self.readers.len() {
+            // The other readers serve only the message about a misspelt name, so a failure does not matter.
+            readers.extend(self.other_readers(node, tenant).await.unwrap_or_default());
+        }
+
+        Ok(StreamState {
+            decided_at_ms: rows.decision.time_us.get() / 1000,
+            stream: rows.get(&of_stream)?.unwrap_or_default(),
+            deny_clauses: Arc::new(DenyClauses::new(&policies, key.subject.as_str(), &terms)),
+            terms,
+            event_bytes_max: rows.event_bytes_max,
+            readers: Arc::new(readers.into_iter().map(|reader| (reader.name.clone(), reader)).collect()),
+            bundle_size,
+        })
     }
-    // The other readers serve only the message about a misspelt name, so a failure does not matter.
-    if reader_names.iter().any(|name| !readers.contains_key(name))
-        && let Ok(list) = client.subtree(&keys::subtree(Space::Readers, &tenant), height).await
-    {
+
+    async fn tenant(&self, node: usize) -> Result<&str, ClientError> {
+        if let Some(tenant) = self.tenant.get() {
+            return Ok(tenant);
+        }
+
+        let key = RowName::Key(self.kid).key();
+        let rows = self.nodes.recent_rows(node, [key.clone()].into()).await?;
+        let row: KeyRow = rows.get(&key)?.ok_or_else(|| self.unknown_key(node))?;
+        Ok(self.tenant.get_or_init(|| row.tenant.to_string()))
+    }
+
+    async fn other_readers(&self, node: usize, tenant: &str) -> Result<Vec<Reader>, ClientError> {
+        let mut client = self.nodes.cluster().connect(node).await?;
+        let list = client.subtree(&keys::subtree(Space::Readers, tenant), 0).await?;
         let all = list.rows.iter().filter_map(|(key, value)| decode::<Reader>(key, value).ok());
-        let others = all.filter(|reader| !reader_names.contains(&reader.name));
-        readers.extend(others.map(|reader| (reader.name.clone(), reader)));
+        Ok(all.filter(|reader| !self.readers.contains(&reader.name)).collect())
     }
-    let policies = InForce::new(policies);
-    let deny_clauses = Arc::new(DenyClauses::new(&policies, key.subject.as_str(), &terms));
-    let bundle_size = policies.all_quotas().fold(BundleSize::MAX, |size, (.., quota)| {
-        size.at_most(quota.events.map(|rate| rate.amount), quota.bytes.map(|rate| rate.amount))
-    });
-    let limit = client.light_client().genesis().genesis().limits.event_bytes;
-    let event_bytes_max = usize::try_from(limit).unwrap_or(usize::MAX);
-    Ok(StreamState {
-        height,
-        decided_at_ms,
-        stream: stream.unwrap_or_default(),
-        tenant,
-        terms,
-        event_bytes_max,
-        deny_clauses,
-        readers: Arc::new(readers),
-        bundle_size,
-    })
+
+    fn unknown_key(&self, node: usize) -> ClientError {
+        let note = format!("the key {} is not registered, or was revoked", self.kid);
+        self.nodes.unusable(node, Code::AuthnDenyUnknownKey, note)
+    }
 }

@@ -58,7 +58,7 @@ fn recovery_finds_unordered_batches_and_their_final_items() {
     let unordered = node.batch_of(0, 7, ordered.get().items.to_vec());
     let header = &unordered.get().header;
     node.shared.payload.put(&[Payload::Batch(header.reg, header.id(), unordered.bytes())]).unwrap();
-    node.apply_first_with(&Arc::default(), &[Arc::clone(&ordered)]);
+    node.apply_first_with(&[Arc::clone(&ordered)]);
     let start = recover(&node.shared);
     assert_eq!(start.applied[1].batches[0].id, ordered.get().header.id());
     assert_eq!(start.unordered, std::slice::from_ref(header));
@@ -77,18 +77,8 @@ fn recovery_counts_a_bundle_as_final_only_if_all_its_events_are() {
     let unordered = node.batch_of(0, 7, vec![decided.clone(), partly_decided]);
     let header = &unordered.get().header;
     node.shared.payload.put(&[Payload::Batch(header.reg, header.id(), unordered.bytes())]).unwrap();
-    node.apply_first_with(&Arc::default(), &[node.batch_of(1, 7, vec![bundle(&node, 1..=3)])]);
+    node.apply_first_with(&[node.batch_of(1, 7, vec![bundle(&node, 1..=3)])]);
     assert_eq!(recover(&node.shared).final_items, [decided.identity().unwrap()]);
-}
-
-#[test]
-fn bridge_is_not_told_that_an_event_with_a_used_number_is_final() {
-    let (mut node, bus_feed) = (TestNode::new(), Arc::new(crate::BusFeed::default()));
-    bus_feed.subscribe();
-    let batch = node.batch_of(1, 7, vec![bundle(&node, 1..=2), bundle(&node, 2..=3)]);
-    node.apply_first_with(&bus_feed, &[batch]);
-    let expected = [1, 2, 3].map(|seq| bundle(&node, seq..=seq).identity().unwrap());
-    assert_eq!(bus_feed.take_certified(Height::new(1))[0].finalized, expected);
 }
 
 #[test]
@@ -105,7 +95,7 @@ fn recovery_reads_every_block_that_may_have_ordered_a_stored_batch() {
 fn evidence_against_quarantined_validator_is_not_admitted() {
     let mut node = TestNode::new();
     let item = ItemKind::Evidence.item(encode_canonical(&equivocation(&node, 1, 1))).unwrap();
-    node.apply_first_with(&Arc::default(), &[node.batch_of(2, 1, vec![item])]);
+    node.apply_first_with(&[node.batch_of(2, 1, vec![item])]);
     let mut task = start(&node);
     task.step(Input::Evidence(Box::new(equivocation(&node, 1, 2))));
     assert_eq!(task.machine.load().lanes.get(&Lane::System), None);

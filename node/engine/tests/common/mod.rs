@@ -257,7 +257,6 @@ impl Cluster {
             },
             record: RecordFile::open(&open("safety"), &owner).unwrap(),
             retention: self.retention,
-            has_bridge: false,
             lost_store: self.is_recovering(index),
             on_recovered: Box::new(move || {
                 lost.store(false, Ordering::Release);

@@ -1,4 +1,4 @@
-//! Streams whole heights: the decision, the header, all outbound leaves and, on request, all items.
+//! Streams whole heights: the decision, the header, all outbound leaves and, on request, all items or the commits record.
 //!
 //! A page has one proof and no Merkle paths, so the node builds no tree. A height that exceeds a page continues on the
 //! next page, for which the node decodes only the batches of that page. A stream thus keeps only one page in memory,
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cybermesh_api::{HEIGHTS_PAGE_BYTES, pb};
 use cybermesh_proto::Height;
+use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::Block;
 use cybermesh_proto::wire::encode_canonical;
 use prost::Message as _;
@@ -25,6 +26,7 @@ const HEIGHTS_MAX: usize = 256;
 /// Protobuf adds at most 4 bytes to an entry.
 const FRAMING_BYTES: usize = 4;
 /// A stream at the newest height gets one page in 100 ms, so that several blocks share one proof and one read.
+/// A stream with commits records does not pause, because each record has its own proof anyway.
 const PAGE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The position at which the next page begins.
@@ -65,11 +67,10 @@ pub(super) async fn stream(
             }
             continue;
         }
-        if is_at_newest {
+        if is_at_newest && !request.commits {
             ticks.tick().await;
         }
-        let with_items = request.items;
-        match reads.run(rights, Cost::Block, move |view| read_page(view, cursor, with_items)).await {
+        match reads.run(rights, Cost::Block, move |view| read_page(view, cursor, request)).await {
             Ok((page, next, certified_height)) => {
                 cursor = next;
                 is_at_newest = next.height > certified_height;
@@ -88,7 +89,7 @@ pub(super) async fn stream(
 fn read_page(
     view: &CertifiedView,
     mut cursor: Cursor,
-    with_items: bool,
+    request: pb::HeightsRequest,
 ) -> Result<(pb::HeightsReply, Cursor, Height), ReadError> {
     let mut parts = Vec::new();
     let mut bytes = 0;
@@ -97,7 +98,7 @@ fn read_page(
         if cursor.sent == 0 {
             last_begun = Some(cursor.height);
         }
-        parts.push(read_part(view, &mut cursor, with_items, &mut bytes)?);
+        parts.push(read_part(view, &mut cursor, request, &mut bytes)?);
     }
     let proof = last_begun.map(|height| view.proven(height)).transpose()?;
     Ok((pb::HeightsReply { parts, proof }, cursor, view.certified.height))
@@ -108,7 +109,7 @@ fn read_page(
 fn read_part(
     view: &CertifiedView,
     cursor: &mut Cursor,
-    with_items: bool,
+    request: pb::HeightsRequest,
     bytes: &mut usize,
 ) -> Result<pb::HeightPart, ReadError> {
     let Cursor { height, sent } = *cursor;
@@ -124,12 +125,19 @@ fn read_part(
     if sent == 0 {
         part.decision = encode_canonical(&decision);
         part.header = encode_canonical(&state.header(height)?.ok_or_else(|| missing("the header"))?);
-        if with_items && let Some(block) = view.engine.payload.block(&decision.block)? {
+        if request.items
+            && let Some(block) = view.engine.payload.block(&decision.block)?
+        {
             part.qc = encode_canonical(&decode_stored::<Block>(&block)?.qc);
+        }
+        if request.commits && leaves > 0 {
+            let (decision, decision_proof) = view.decision_proven_within_epoch(height)?;
+            part.commit =
+                encode_canonical(&CommitsRecord { decision, decision_proof, heads: state.heads(height)? });
         }
         *bytes += part.encoded_len();
     }
-    let entries = leaves + if with_items { reader.transaction_count()? } else { 0 };
+    let entries = leaves + if request.items { reader.transaction_count()? } else { 0 };
     for index in sent..entries {
         let (list, entry) = match index.checked_sub(leaves) {
             None => (&mut part.leaves, reader.leaf(index)?.0.encode_to_vec()),

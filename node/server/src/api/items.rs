@@ -98,10 +98,13 @@ struct Line<'a> {
 
 /// Decides about each bundle of a `Load` message. The audit log gets one line for each deciding grant, and one for all refused
 /// bundles. A line has the number of its events, the IDs of the first and the last one, and the tenant of the first.
+///
+/// The later messages of a long call under a grant without limits name no events, so they share one line in each second.
 pub(super) fn decide_all(
     rights: &Rights,
     checked: &Checked,
     bundles: &[Vec<u8>],
+    is_long_call: bool,
 ) -> Result<Vec<Result<(), Refusal>>, Refusal> {
     // A grant without limits covers every event, so the node need not decode them here.
     let is_unlimited = checked.grants.allow(Permission::Submit, Label::Everything);
@@ -122,7 +125,11 @@ pub(super) fn decide_all(
         }
     }
     for line in lines {
-        rights.set_object(describe_bundles(&line.bundles));
+        if is_unlimited && is_long_call {
+            rights.set_object("further events".to_owned());
+        } else {
+            rights.set_object(describe_bundles(&line.bundles));
+        }
         let recorded = rights.decide(checked, Permission::Submit, line.first.label());
         // A refused bundle reports its own refusal, and does not end the call.
         if line.grant.is_some() {

@@ -49,7 +49,6 @@ mod visibility;
 
 pub use address_filter::AddressFilter;
 pub use listener::{Listener, Shared, bind};
-pub(crate) use metered::REQUEST_BYTES_MAX;
 pub use serve::{ServeError, serve};
 pub use service::PeerList;
 pub(crate) use service::peer_reply;

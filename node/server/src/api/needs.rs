@@ -19,9 +19,18 @@ const ANALYSIS: Needs = &[(Permission::Events, Label::Common), (Permission::Rule
 const SUBMIT: Needs = &[(Permission::Submit, Label::Common)];
 const NODE: Needs = &[(Permission::Node, Label::Common)];
 const AUDIT: Needs = &[(Permission::Audit, Label::Mixed)];
-/// A bridge reads every record, and submits the events of every tenant.
-const BRIDGE: Needs = &[(Permission::Bridge, Label::Everything)];
-/// A snapshot leaves no row out and a whole height no record, so both need every permission that any part needs.
+/// A whole height leaves no record out.
+const HEIGHTS: Needs = &[(Permission::Records, Label::Everything), (Permission::Chain, Label::Common)];
+/// The items of all heights determine the state, so they also need the rights of a [`SNAPSHOT`].
+pub(super) const HEIGHTS_WITH_ITEMS: Needs = &[
+    (Permission::Records, Label::Everything),
+    (Permission::Audit, Label::Everything),
+    (Permission::Events, Label::Everything),
+    (Permission::Rules, Label::Mixed),
+    (Permission::Node, Label::Common),
+    (Permission::Chain, Label::Common),
+];
+/// A snapshot leaves no row out, so it needs every permission that any part needs.
 pub(super) const SNAPSHOT: Needs = &[
     (Permission::Audit, Label::Everything),
     (Permission::Events, Label::Everything),
@@ -33,15 +42,13 @@ pub(super) const SNAPSHOT: Needs = &[
 /// The path of every method of the `Node` service begins with this text.
 const NODE_SERVICE: &str = "/cybermesh.api.v1.Node/";
 const QUERY_SERVICE: &str = "/cybermesh.api.v1.Query/";
-/// All methods of the `Bridge` service have the same needs, and one name in the audit log.
-pub(super) const BRIDGE_SERVICE: &str = "/cybermesh.api.v1.Bridge/";
 
 const METHODS: &[(&str, Needs)] = &[
     ("Peers", NODE),
     ("Genesis", CHAIN),
     ("EpochChanges", CHAIN),
     ("Decisions", CHAIN),
-    ("Heights", SNAPSHOT),
+    ("Heights", HEIGHTS),
     ("AuditLeaves", AUDIT),
     ("NodeLog", AUDIT),
     ("Identity", ANY),
@@ -133,14 +140,12 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /v1/audit", AUDIT),
     ("GET /v1/health", NODE),
     ("GET /v1/history", NODE),
-    ("GET /v1/kafka", NODE),
 ];
 
 /// Returns the name and the needs of the gRPC method with this path.
 pub(super) fn of_method(path: &str) -> Option<(&'static str, Needs)> {
     match path.strip_prefix(NODE_SERVICE) {
         Some(name) => find(METHODS, name),
-        None if path.starts_with(BRIDGE_SERVICE) => Some(("Bridge", BRIDGE)),
         None => {
             path.strip_prefix(QUERY_SERVICE).map_or(find(OTHER_METHODS, path), |name| find(QUERIES, name))
         }

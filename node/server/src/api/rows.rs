@@ -1,4 +1,4 @@
-//! Builds the replies that contain proven state rows: a single row, key ranges, or a whole subtree. A list of ranges
+//! Builds the replies that contain proven state rows: single rows, key ranges, or a whole subtree. A list of ranges
 //! leaves out the rows that the client may not see, and its `next` key never names such a row.
 
 use std::collections::BTreeSet;
@@ -33,14 +33,42 @@ impl ClientView {
     pub(super) fn row(&self, request: &pb::RowRequest) -> Result<pb::RowReply, ReadError> {
         let version = &self.version(request.height)?;
         let key = &request.key;
-        check_key(key, "key")?;
-        if scope_of(key).is_none() {
-            return Err(
-                Refusal::new(Code::ApiArgument, "key: expected a space, a scope and a zero byte").into()
-            );
-        }
+        check_row_key(key, "key")?;
         self.decide(&Audience::of_subtree(key))?;
         Ok(pb::RowReply { decision: Some(self.proven(version.height())?), proof: prove(version, key)? })
+    }
+
+    /// Proves the presence or absence of each named row. One refused key fails the whole request.
+    pub(super) fn rows_by_key(&self, request: &pb::RowsRequest) -> Result<pb::RowsReply, ReadError> {
+        if request.keys.len() > ROWS_MAX {
+            return Err(
+                Refusal::new(Code::ApiArgument, format!("keys: at most {ROWS_MAX} are allowed")).into()
+            );
+        }
+        let version = self.version(request.height)?;
+
+        let mut subtrees = BTreeSet::new();
+        for key in &request.keys {
+            check_row_key(key, "keys")?;
+            // All rows of a subtree have the same audience.
+            if subtrees.insert(subtree_of(key)) {
+                self.decide(&Audience::of_subtree(key))?;
+            }
+        }
+
+        let mut proofs = Vec::new();
+        let mut bytes = 0_usize;
+        for key in &request.keys {
+            if bytes >= PAGE_BYTES {
+                return Err(
+                    Refusal::new(Code::ApiArgument, "keys: the rows are too large; ask for fewer").into()
+                );
+            }
+            let proof = prove(&version, key)?;
+            bytes = bytes.saturating_add(proof.len());
+            proofs.push(proof);
+        }
+        Ok(pb::RowsReply { decision: Some(self.proven(version.height())?), proofs, next: Vec::new() })
     }
 
     pub(super) fn rows(&self, request: &pb::RowsRequest) -> Result<pb::RowsReply, ReadError> {
@@ -209,6 +237,15 @@ pub(super) fn nameless(value: &str) -> &str {
 
 fn printable(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' }).collect()
+}
+
+fn check_row_key(key: &[u8], name: &str) -> Result<(), ReadError> {
+    check_key(key, name)?;
+    if scope_of(key).is_none() {
+        let note = format!("{name}: expected a space, a scope and a zero byte");
+        return Err(Refusal::new(Code::ApiArgument, note).into());
+    }
+    Ok(())
 }
 
 fn check_key(key: &[u8], name: &str) -> Result<(), ReadError> {

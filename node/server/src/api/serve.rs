@@ -3,14 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::middleware::{from_fn_with_state, map_response};
-use axum::routing::any;
 use cybermesh_api::pb::node_server::{NodeServer, SERVICE_NAME};
 use cybermesh_api::pb::query_server::QueryServer;
-use cybermesh_api::{ANSWER_BYTES_MAX, pb, status};
+use cybermesh_api::{ANSWER_BYTES_MAX, pb};
 use cybermesh_engine::{EngineHandle, NodeState, Status};
-use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::http::CONNECTION_AGE_MAX;
 use cybermesh_state::StateError;
 use thiserror::Error;
@@ -25,7 +22,6 @@ use super::authorize::{Authorizer, authorize};
 use super::items::WAIT_MS_MAX;
 use super::listener::Listener;
 use super::metered::{Protocol, REQUEST_BYTES_MAX, meter};
-use super::needs::BRIDGE_SERVICE;
 use super::query::{AnsweringNode, Queries};
 use super::reads::ReadPool;
 use super::service::Service;
@@ -69,13 +65,10 @@ pub enum ServeError {
 }
 
 /// Serves until `stop` completes and open calls have finished or used up their grace period.
-///
-/// `bridge` is the service `Bridge` of a node whose bridge runs apart.
 pub async fn serve(
     engine: EngineHandle,
     node: AnsweringNode,
     listener: Listener,
-    bridge: Option<Routes>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), ServeError> {
     let (fatal_error, mut fatal_error_rx) = watch::channel(None::<StateError>);
@@ -105,9 +98,7 @@ pub async fn serve(
         stop.await;
         shutdown_tx.send_replace(true);
     };
-    let routes = bridge
-        .unwrap_or_else(without_bridge)
-        .add_service(service)
+    let routes = Routes::new(service)
         .add_service(queries)
         .add_service(health.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX))
         .add_service(reflection.max_decoding_message_size(TOOL_REQUEST_BYTES_MAX));
@@ -129,15 +120,6 @@ pub async fn serve(
     }
     // A client whose call outlasts the grace period gets no outcome and must resend.
     timeout(SHUTDOWN_GRACE, serving).await.map_or(Ok(()), |result| Ok(result?))
-}
-
-/// Returns routes that tell a bridge why this node does not serve it.
-fn without_bridge() -> Routes {
-    let refuse = || async {
-        let note = "this node expects no bridge at its API: set kafka.bridge_apart, and unset kafka.brokers";
-        status::from_refusal(&Refusal::new(Code::ApiNotFound, note)).into_http::<Body>()
-    };
-    Routes::default().into_axum_router().route(&format!("{BRIDGE_SERVICE}{{method}}"), any(refuse)).into()
 }
 
 fn limits() -> Server {

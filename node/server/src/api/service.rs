@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::agents::{self, AgentFeed, Mode, Reader};
 use super::budget::Account;
 use super::reads::{ClientView, Cost, ReadPool};
-use super::{chain, heights, items, load, log, rows, search, snapshot};
+use super::{chain, heights, items, load, log, needs, rows, search, snapshot};
 use crate::access::{Credential, Rights};
 use crate::chain::ReadError;
 
@@ -141,7 +141,12 @@ impl pb::node_server::Node for Service {
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
         let unread = extension::<Arc<Account>>(&request)?.charge(0);
-        let (rights, mut wanted) = (extension(&request)?, request.into_inner());
+        let mut rights: Rights = extension(&request)?;
+        let mut wanted = request.into_inner();
+        if wanted.items {
+            rights = rights.with_needs(needs::HEIGHTS_WITH_ITEMS);
+            rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
+        }
         wanted.from_height = self.start(&rights, wanted.from_height, wanted.since_ms).await?;
         // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(async move {
@@ -177,6 +182,11 @@ impl pb::node_server::Node for Service {
     }
 
     async fn rows(&self, request: Request<pb::RowsRequest>) -> RpcResult<pb::RowsReply> {
+        if !request.get_ref().keys.is_empty() {
+            // Equal objects share a line of the audit log, however often a client asks.
+            let request = open(request, |_| "rows by key".to_owned())?;
+            return self.read(Cost::Rows, request, ClientView::rows_by_key).await;
+        }
         let request = open(request, |wanted| format!("from {}", rows::describe(&wanted.from)))?;
         self.read(Cost::Rows, request, ClientView::rows).await
     }

@@ -27,7 +27,7 @@ pub struct Record {
     pub index: u64,
     /// The time of the newest occurrence, in UTC.
     pub at: String,
-    /// The kind: `login`, `decision`, `connection` or `source_gap`.
+    /// The kind: `login`, `decision` or `connection`.
     pub kind: String,
     /// The name of the listener's address setting.
     pub listener: String,

@@ -218,14 +218,6 @@ impl Recorder {
         self.unwritten().add_refusal(action, refusal, Height::ZERO);
     }
 
-    /// Records that the bridge has found source records that expired unread.
-    pub(crate) fn source_gap(&self, partition: String, range: String) {
-        let action =
-            Action { kind: "source_gap", principal: LOCAL.into(), object: partition, ..Action::default() };
-        // The log never refuses `local`.
-        drop(self.unwritten().add_entry(action, range, Height::ZERO));
-    }
-
     /// Records a login or a decision. After an error, the caller must answer with that error, which is counted already.
     ///
     /// A failed login never counts against the principal that it claims.

@@ -1,4 +1,4 @@
-//! Read access to the certified chain, shared by the API, the bus and the commands.
+//! Read access to the certified chain, shared by the API and the commands.
 //!
 //! A [`CertifiedView`] fixes the newest certified height when it is created, so all proofs in one response
 //! refer to the same height. The view's methods block on disk reads and never write. The methods return an

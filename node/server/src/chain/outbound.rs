@@ -1,5 +1,4 @@
-//! Rebuilds the outbound records of a block with their proofs. Kafka and the HTTP streams receive the same
-//! bytes.
+//! Rebuilds the outbound records of a block with their proofs.
 //!
 //! The records of a block can be many times larger than the block, because a dead letter repeats its bundle's
 //! signatures. A [`BlockReader`] therefore builds only the requested records, and decodes only their batches.

@@ -21,7 +21,7 @@ mod schema;
 mod settings;
 mod value;
 
-pub use settings::{Admin, Api, Audit, Chain, Config, Core, KEYS, Kafka, Keys, Log, Network, Pqc, Storage};
+pub use settings::{Admin, Api, Audit, Chain, Config, Core, KEYS, Keys, Log, Network, Pqc, Storage};
 pub use value::{Bounded, Form, Hex32, Host, Key, Origin, Pairs, Peers, Setting, ShellCommand, Window};
 
 pub(crate) use layers::file_text;

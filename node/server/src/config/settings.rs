@@ -15,7 +15,7 @@ use cybermesh_service::logs::{Levels, LogFormat};
 use cybermesh_service::tls::{Kem, KeyExchange, PqcMode};
 use jsonwebtoken::Algorithm;
 
-use super::value::{Bounded, Form, Hex32, Host, Key, Origin, Pairs, Peers, ShellCommand, Values, Window};
+use super::value::{Bounded, Form, Hex32, Key, Origin, Pairs, Peers, ShellCommand, Values, Window};
 use crate::access::AccessSettings;
 
 macro_rules! settings {
@@ -141,28 +141,6 @@ settings! {
         /// The requests per second that each principal but `local` may send to this node.
         requests_per_second: Bounded<1, 1_000_000> = "1000";
     }
-    /// The bridge, which connects the node with Apache Kafka. Without `brokers` and `bridge_apart`, the node has none.
-    kafka: Kafka {
-        /// The bootstrap brokers. One broker is enough to discover the others.
-        /// With brokers, the node runs its bridge as a confined child process.
-        brokers: Vec<Host> = "";
-        /// Additional librdkafka properties, such as `security.protocol`, `sasl.username` and
-        /// `ssl.ca.location`.
-        client: Pairs = "";
-        /// A file whose first line is the SASL password.
-        password_file: Option<PathBuf> = "";
-        /// A file whose first line is the passphrase of the client's private key.
-        key_password_file: Option<PathBuf> = "";
-        /// Other secret librdkafka properties. Each property maps to a file whose first line is the value.
-        secret_files: Pairs = "";
-        /// The limit of the child's address space, in MiB. The child reserves about 20 MiB for each broker of the cluster.
-        memory_mib: Bounded<512, 1_048_576> = "2048";
-        /// Run the child also on a system without Landlock or seccomp. A broker that takes over the child can then
-        /// read the node's keys.
-        allow_unconfined: bool = "false";
-        /// The principal of this node's `cybermesh bridge`, such as `cert:bridge-1`, if the bridge runs apart.
-        bridge_apart: Option<String> = "";
-    }
     /// The port for metrics and health probes. The port has no access control, so only the operator's
     /// machines should reach it.
     admin: Admin {
@@ -255,11 +233,6 @@ impl Config {
     pub fn text(&self, key: &Key) -> String {
         self.values.text(key.name).unwrap_or(key.default).to_owned()
     }
-
-    /// Returns the text of `log.level`, for a child process. An empty text stands for the default.
-    pub(crate) fn log_level(&self) -> String {
-        self.values.text("log.level").unwrap_or_default().to_owned()
-    }
 }
 
 impl Pqc {
@@ -286,14 +259,6 @@ impl Access {
             requests_per_second: rate.unwrap_or(NonZeroU32::MIN),
             ..AccessSettings::default()
         }
-    }
-}
-
-impl Kafka {
-    /// Returns whether the node has a bridge, as its child or apart.
-    #[must_use]
-    pub const fn has_bridge(&self) -> bool {
-        self.bridge_apart.is_some() || !self.brokers.is_empty()
     }
 }
 

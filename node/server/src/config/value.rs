@@ -263,7 +263,7 @@ impl Setting for ShellCommand {
 
 impl Setting for Host {
     fn form() -> String {
-        "a host with its port, such as 10.0.0.1:9092".into()
+        "a host with its port, such as 10.0.0.1:7400".into()
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -311,7 +311,7 @@ impl Setting for Peers {
 
 impl Setting for Pairs {
     fn form() -> String {
-        "values by name, such as \"security.protocol\" = \"SSL\"".into()
+        "values by name, such as corp = \"https://login.example\"".into()
     }
 
     fn parse(text: &str) -> Option<Self> {

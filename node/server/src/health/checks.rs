@@ -24,8 +24,6 @@ pub(super) const STATUS: &str = "cybermesh status";
 
 /// This command shows the links.
 pub(super) const PEERS: &str = "cybermesh peers list";
-/// This command also checks the brokers.
-pub(super) const DOCTOR: &str = "cybermesh doctor --home {home}";
 /// This command shows the limit of open files.
 pub(super) const FILE_LIMIT: &str = "ulimit -Hn";
 /// This command shows the memory of the machine.
@@ -129,16 +127,6 @@ pub(super) fn link(peer: PeerState) -> Check {
         peer.name
     );
     Check::warning(&name, seen, &remedy, PEERS)
-}
-
-/// Checks the kind of a broker that has answered.
-pub fn broker(is_embedded: bool) -> Check {
-    if is_embedded {
-        let seen = "the node uses the embedded broker of `cybermesh dev`";
-        Check::warning("bus", seen, "use Apache Kafka in production", SETTINGS)
-    } else {
-        Check::passed("bus", "Apache Kafka is reachable")
-    }
 }
 
 #[cfg(test)]

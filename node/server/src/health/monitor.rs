@@ -12,7 +12,6 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::checks::{self, Check, DEBUG_REPORT, Severity, merge};
-use super::kafka::{Kafka, KafkaStatus};
 use super::sample::Sample;
 use super::tracker::{Current, HistoryRow, Tracker};
 
@@ -47,7 +46,6 @@ struct Measured {
     sampled: Instant,
     tracker: Tracker,
     home: Vec<Check>,
-    kafka: KafkaStatus,
 }
 
 impl Monitor {
@@ -62,7 +60,6 @@ impl Monitor {
             sampled: Instant::now(),
             tracker: Tracker::default(),
             home: Vec::new(),
-            kafka: KafkaStatus::default(),
         })))
     }
 
@@ -73,18 +70,13 @@ impl Monitor {
     pub(super) fn on_metrics(&self, families: &[MetricFamily]) {
         let mut measured = self.lock();
         let at_ms = u64::try_from(measured.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let sample = Sample::new(at_ms, families, measured.kafka.lag());
+        let sample = Sample::new(at_ms, families);
         measured.tracker.step(sample, now_ms());
         measured.sampled = Instant::now();
     }
 
     pub(super) fn on_home_checked(&self, results: Vec<Check>) {
         self.lock().home = results;
-    }
-
-    /// Changes the state of the bus. `change` runs under the lock, so it must not wait.
-    pub(crate) fn update_kafka(&self, change: impl FnOnce(&mut KafkaStatus)) {
-        change(&mut self.lock().kafka);
     }
 
     /// Returns the answer to `/v1/health`.
@@ -100,7 +92,6 @@ impl Monitor {
         links.sort_by(|a, b| a.name.cmp(&b.name));
         results.extend(links);
         results.extend(measured.home.iter().cloned());
-        results.extend(measured.kafka.check());
         results.extend(measured.tracker.checks.iter().cloned());
         let age = measured.sampled.elapsed();
         let current = if age < STALE_AFTER {
@@ -119,10 +110,5 @@ impl Monitor {
     /// Returns the answer to `/v1/history`.
     pub(crate) fn history(&self) -> History {
         History { rows: self.lock().tracker.history.clone().into() }
-    }
-
-    /// Returns the answer to `/v1/kafka`.
-    pub(crate) fn kafka(&self) -> Kafka {
-        self.lock().kafka.view()
     }
 }

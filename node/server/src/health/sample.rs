@@ -35,15 +35,13 @@ pub(super) struct Sample {
     pub(super) values: BTreeMap<String, f64>,
     /// The upper bound and the cumulative count of each bucket, by histogram. The last bound is infinite.
     pub(super) histograms: BTreeMap<String, Vec<(f64, u64)>>,
-    /// The decided records that the bridge has not seen on Kafka.
-    pub(super) kafka_lag: Option<u64>,
 }
 
 impl Sample {
     /// Reads the metrics with at most one label. The metrics of the network and of refusals grow with peers and codes,
     /// and no check needs them.
-    pub(super) fn new(at_ms: u64, families: &[MetricFamily], kafka_lag: Option<u64>) -> Self {
-        let mut sample = Self { at_ms, kafka_lag, ..Self::default() };
+    pub(super) fn new(at_ms: u64, families: &[MetricFamily]) -> Self {
+        let mut sample = Self { at_ms, ..Self::default() };
         for family in families.iter().filter(|family| !family.name().starts_with("cybermesh_net_")) {
             for metric in family.get_metric() {
                 let selector = match metric.get_label() {
@@ -179,7 +177,7 @@ mod tests {
         registry.register(Box::new(histogram.clone())).unwrap();
         let after = |values: &[f64]| {
             values.iter().for_each(|value| histogram.observe(*value));
-            Sample::new(0, &registry.gather(), None)
+            Sample::new(0, &registry.gather())
         };
         let (first, second) = (after(&[0.5; 10]), after(&[2.0, 2.0, 2.0, 9.0]));
         assert_eq!(first.quantile("wait", 0.5, &Sample::default()), Some(0.5));

@@ -13,14 +13,13 @@ const WAITING: &str = r#"cybermesh_engine_pool{what="items"}"#;
 /// The current rate of events covers 10 s, which is several blocks.
 const RATE_MS: u64 = 10_000;
 
-/// The figures of a period. `waiting` and `kafka_lag` are the values at its end.
+/// The figures of a period. `waiting` is the value at its end.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, ToSchema)]
 struct Figures {
     events_per_s: Option<f64>,
     finality_p50_ms: Option<u64>,
     finality_p99_ms: Option<u64>,
     waiting: Option<u64>,
-    kafka_lag: Option<u64>,
 }
 
 impl Figures {
@@ -35,7 +34,6 @@ impl Figures {
             finality_p50_ms: now.quantile(FINALITY, 0.5, finality_since).map(ms),
             finality_p99_ms: now.quantile(FINALITY, 0.99, finality_since).map(ms),
             waiting: now.value(WAITING).map(|items| items as u64),
-            kafka_lag: now.kafka_lag,
         }
     }
 }

@@ -32,7 +32,9 @@ use cybermesh_service::time::now_us;
 use super::authority::Authority;
 use super::layout::{self, GENESIS, KEY, Readers, TLS};
 use super::make::{HomePlan, in_new_folder, new_keys, write_home};
-use super::plan::{Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan};
+use super::plan::{
+    ClientPlan, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan,
+};
 use crate::access::api_key;
 
 /// Above 64 validators the event size limit is halved, so that a block can contain one batch of each
@@ -91,11 +93,7 @@ pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Setup
         settings.push(("access.local_role".to_owned(), ADMINISTRATOR.to_owned()));
     }
     settings.extend_from_slice(&plan.settings);
-    for (index, node) in plan.nodes.iter().enumerate() {
-        let mut settings = settings.clone();
-        if let Some(bridge) = plan.bridges.get(index) {
-            settings.push(("kafka.bridge_apart".to_owned(), format!("cert:{bridge}")));
-        }
+    for node in &plan.nodes {
         let chain = genesis.chain();
         let home_plan = HomePlan {
             genesis: &bytes,
@@ -137,7 +135,7 @@ pub(super) fn found_chain(
         let authority =
             Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
         authority.issue(&folder.join(CLIENT), CLIENT, &[])?;
-        for (name, _) in plan.clients() {
+        for ClientPlan { name, .. } in &plan.clients {
             authority.issue(&folder.join(name).join(CLIENT), name, &[])?;
         }
         (nonce_of(authority.certificate.as_bytes()), Some(authority))
@@ -196,23 +194,34 @@ fn genesis(
 }
 
 /// Writes the first API key, and makes that key and the client certificate of [`found_chain`] administrators.
-/// The certificates of bridges and services get their own roles.
+/// The further clients get their own roles.
 fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
     let mut principals = Vec::new();
-    for (name, role) in plan.clients() {
+    let has_certificates = plan.nodes.iter().any(NodePlan::serves_others);
+    for ClientPlan { name, role } in &plan.clients {
         check_file_name(name)?;
-        principals.push(principal(&format!("cert:{name}"), role, Vec::new())?);
+        if has_certificates {
+            principals.push(principal(&format!("cert:{name}"), role, Vec::new())?);
+        } else {
+            layout::make_folder(&folder.join(name))?;
+            principals.push(write_api_key(&folder.join(name), name, role)?);
+        }
     }
-    if plan.nodes.iter().any(NodePlan::serves_others) {
+    if has_certificates {
         principals.push(principal(&format!("cert:{CLIENT}"), ADMINISTRATOR, Vec::new())?);
     }
     if plan.first_client == FirstClient::Token {
-        let (key, hash) = api_key(CLIENT, new_nonce()?);
-        layout::write_new(&folder.join(CLIENT_TOKEN), format!("{key}\n").as_bytes(), Readers::Owner)?;
-        principals.push(principal(&format!("key:{CLIENT}"), ADMINISTRATOR, vec![hash])?);
+        principals.push(write_api_key(folder, CLIENT, ADMINISTRATOR)?);
     }
     principals.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(principals)
+}
+
+/// Writes a new API key into a client's folder, and returns the key's principal.
+fn write_api_key(folder: &Path, name: &str, role: &str) -> Result<FirstPrincipal, SetupError> {
+    let (key, hash) = api_key(name, new_nonce()?);
+    layout::write_new(&folder.join(CLIENT_TOKEN), format!("{key}\n").as_bytes(), Readers::Owner)?;
+    principal(&format!("key:{name}"), role, vec![hash])
 }
 
 fn principal(name: &str, role: &str, api_keys: Vec<Digest>) -> Result<FirstPrincipal, SetupError> {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use cybermesh_proto::Code;
 use cybermesh_service::SetupError;
 
-use super::layout::{AUDIT, Data, SPOOL};
+use super::layout::{AUDIT, Data};
 use crate::config::Config;
 
 /// The search follows 16 layers of devices. Partitions, RAID and LVM together need about six.
@@ -33,7 +33,7 @@ pub(super) fn require(home: &Path, config: &Config) -> Result<(), SetupError> {
 pub(crate) fn check_encryption(home: &Path) -> Result<(), String> {
     let Data { folder, safety, payload, state, .. } = Data::of(home);
     let folder = if folder.exists() { folder } else { home.to_owned() };
-    let parts = [safety, payload, state, home.join(AUDIT), home.join(SPOOL)];
+    let parts = [safety, payload, state, home.join(AUDIT)];
     for path in [folder].into_iter().chain(parts.into_iter().filter(|part| part.exists())) {
         let found = mount_of(&path).and_then(|mount| check_mount(Path::new("/sys"), &mount));
         let found = found.unwrap_or_else(|| Err("an unknown file system".into()));

@@ -27,10 +27,6 @@ pub const FIRST_CHANGES: &str = "first-changes";
 pub(super) const ADDRESSES: &str = "data/addresses";
 /// The node's audit log.
 pub const AUDIT: &str = "data/audit";
-/// The positions of the node's bridge.
-pub(crate) const POSITIONS: &str = "data/positions";
-/// The records from before the stores that Kafka may lack.
-pub(crate) const SPOOL: &str = "data/spool";
 
 /// The paths below `data/`.
 pub(super) struct Data {

@@ -12,8 +12,6 @@
 //!   data/state/            the results of all applied blocks
 //!   data/audit             the audit log; older lines are in audit.1, audit.2, …
 //!   data/addresses         the addresses that validators have announced
-//!   data/positions         the positions of the bridge
-//!   data/spool             records from before the stores that Kafka may lack
 //!   data/lost              the lost-store marker, present until recovery has finished
 //!   data/unused            marks the keys of a new card, until the chain is installed
 //!   data/program           describes the program that last ran on this home
@@ -44,7 +42,6 @@ mod connections;
 mod disk;
 mod encryption;
 mod install;
-mod kafka;
 mod layout;
 mod load;
 mod make;
@@ -62,16 +59,14 @@ pub use card::{Card, CardPlan, PUBLIC, certify_card, combine_cards, make_card};
 pub use cluster::{AUTHORITY, CLIENT, CLIENT_TOKEN, OPERATOR_KEY, make_cluster, write_cluster};
 pub(crate) use encryption::check_encryption;
 pub use install::{InstallPlan, install_chain, public_genesis};
-pub(crate) use kafka::inode;
-pub use kafka::redacted;
 pub use layout::{AUDIT, CONFIG, FIRST_CHANGES, GENESIS, make_folder};
-pub(crate) use layout::{POSITIONS, SPOOL};
 pub use make::{JoinPlan, in_new_folder, make_joining, new_keys, write_keys};
 pub use open::Home;
 pub use open_keys::open_keys;
 pub use passphrase_command::passphrase_from;
 pub use plan::{
-    Administrators, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan,
+    Administrators, ClientPlan, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan,
+    ProducerPlan,
 };
 pub use program::Uncertified;
 pub use recover::{continued_genesis, install_continued};

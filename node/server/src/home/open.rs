@@ -53,7 +53,6 @@ impl Home {
             Self { folder: folder.to_owned(), config, genesis: Arc::new(genesis), keys: Arc::new(keys) };
         home.check_member()?;
         home.peers()?;
-        home.child_settings()?;
         home.certificate()?;
         home.check_listeners()?;
         Ok(home)
@@ -159,7 +158,7 @@ pub(super) fn check_protocol_version(version: u32) -> Result<(), SetupError> {
 }
 
 /// Reads a secret from the first line of a file.
-pub(super) fn first_line(path: &Path) -> Result<String, SetupError> {
+fn first_line(path: &Path) -> Result<String, SetupError> {
     let text = String::from_utf8(layout::read(path, PASSPHRASE_BYTES_MAX)?).unwrap_or_default();
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }

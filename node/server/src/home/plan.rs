@@ -28,7 +28,7 @@ pub struct ClusterPlan {
     pub operator_tenant: Option<String>,
     /// Kind and value of subjects that no rule may deny.
     pub protected: Vec<(String, String)>,
-    /// The partitions of each outbound topic, also if no node has a bridge yet.
+    /// The partitions of each outbound topic.
     pub partitions: u32,
     /// The limits of the chain, or `None` for the defaults.
     pub limits: Option<Limits>,
@@ -36,14 +36,30 @@ pub struct ClusterPlan {
     pub protection: KeyProtection,
     /// The protection of the private keys in `administrators/`.
     pub administrators_protection: KeyProtection,
-    /// The names of the bridges that run apart, in the order of their nodes. Each gets a folder with a certificate.
-    pub bridges: Vec<String>,
-    /// The name and the role of each further client that gets such a folder.
-    pub services: Vec<(&'static str, &'static str)>,
+    /// The further clients.
+    pub clients: Vec<ClientPlan>,
     /// The way in which the first client gets its rights.
     pub first_client: FirstClient,
     /// Further settings of every `config.toml`.
     pub settings: Vec<(String, String)>,
+}
+
+/// A client with a folder of its own. The folder gets a certificate if the nodes serve remote clients, and otherwise an
+/// API key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClientPlan {
+    /// The name of the folder and of the principal.
+    pub name: String,
+    /// The principal's role.
+    pub role: &'static str,
+}
+
+impl ClientPlan {
+    /// Returns the plan for a client.
+    #[must_use]
+    pub fn new(name: &str, role: &'static str) -> Self {
+        Self { name: name.to_owned(), role }
+    }
 }
 
 /// The way in which the first client of a cluster gets the role `administrator`. If the nodes serve remote clients,
@@ -216,12 +232,6 @@ impl ProducerPlan {
 }
 
 impl ClusterPlan {
-    /// Returns the name and the role of each client with a folder of its own.
-    pub fn clients(&self) -> impl Iterator<Item = (&str, &str)> {
-        let bridges = self.bridges.iter().map(|name| (name.as_str(), "bridge"));
-        bridges.chain(self.services.iter().map(|(name, role)| (*name, *role)))
-    }
-
     /// Returns the plan for a cluster on loopback, with unencrypted keys, no producers and no credentials.
     #[must_use]
     pub fn local(nodes: u16, first_port: u16) -> Self {
@@ -237,8 +247,7 @@ impl ClusterPlan {
             limits: None,
             protection: KeyProtection::Unencrypted,
             administrators_protection: KeyProtection::Unencrypted,
-            bridges: Vec::new(),
-            services: Vec::new(),
+            clients: Vec::new(),
             first_client: FirstClient::Local,
             settings: Vec::new(),
         }

@@ -1,7 +1,7 @@
 //! Assembles a running node. The parts start in this order and stop in roughly the reverse order:
 //!
 //! ```text
-//!   home ─▶ listeners ─▶ stores ─▶ network ─▶ engine ─▶ API, bridge ─▶ join, admin port
+//!   home ─▶ listeners ─▶ stores ─▶ network ─▶ engine ─▶ API ─▶ join, admin port
 //! ```
 
 mod api_runtime;

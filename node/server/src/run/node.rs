@@ -14,7 +14,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_api::pb::ChildSettings;
 use cybermesh_engine::{
     Engine, EngineError, EngineHandle, EngineParts, NodeState, Rebuild, Status, report_full_disk,
 };
@@ -31,7 +30,6 @@ use prometheus::Registry;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tonic::service::Routes;
 
 use super::api_runtime::ApiRuntime;
 use super::capture::Capture;
@@ -45,8 +43,6 @@ use crate::admin::{self, Readiness};
 use crate::api::http::AnsweringNode;
 use crate::api::{self, AddressFilter, Listener, PeerList, ServeError};
 use crate::audit::{self, Recorder, Reporter};
-use crate::bridge::child::Supervisor;
-use crate::bridge::{BridgeService, BridgeState};
 use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
 use crate::health::{Monitor, sampler};
 use crate::home::{FIRST_CHANGES, Home, LockedData, Stores, Unusable};
@@ -84,12 +80,11 @@ pub struct RunningNode {
     data: Arc<LockedData>,
 }
 
-/// Starts the node of a home on the current runtime, and its API on a second one. `embedded` selects the settings for
-/// the broker inside `cybermesh dev`. With `skip_replay`, a new program starts without executing stored blocks again.
+/// Starts the node of a home on the current runtime, and its API on a second one.
+/// With `skip_replay`, a new program starts without executing stored blocks again.
 pub async fn start(
     folder: &Path,
     flags: &[(String, String)],
-    embedded: bool,
     skip_replay: bool,
 ) -> Result<RunningNode, SetupError> {
     let home = Home::open(folder, flags)?;
@@ -140,7 +135,7 @@ pub async fn start(
     // The recorder gets its log before the first request can arrive.
     node.tasks.spawn(audit::run_writer(log, recorder.clone(), registry.clone(), node.stop.subscribe()));
     let monitor = node.start_monitor(&home, &registry);
-    node.start_services(&home, embedded, listeners, &recorder, &registry, &monitor)?;
+    node.start_services(&home, listeners, &recorder, &registry, &monitor)?;
     let (progress, join) = watch::channel(None);
     if lacks_space {
         node.wait_for_space(&home, &registry)?;
@@ -210,7 +205,6 @@ fn start_engine(
         signer: home.keys.clone(),
         core: home.core_settings(),
         retention: home.config.storage.retention(),
-        has_bridge: home.config.kafka.has_bridge(),
         record: (record, found),
         lost_store: lost.is_set(),
         on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
@@ -275,13 +269,11 @@ impl RunningNode {
     fn start_services(
         &mut self,
         home: &Home,
-        embedded: bool,
         [grpc, http]: [Listener; 2],
         recorder: &Recorder,
         registry: &Registry,
         monitor: &Monitor,
     ) -> Result<(), SetupError> {
-        let bridge = self.start_bridge(home, embedded, recorder, registry, monitor)?;
         let Some(engine) = &self.engine else { return Ok(()) };
         let reporting = telemetry::start(engine, registry, self.stop.subscribe());
         self.tasks.spawn(reporting.map_err(|error| unregistered(&error))?);
@@ -293,7 +285,7 @@ impl RunningNode {
         let handle = engine.clone();
         let NodeName { name, key } = node_name(home);
         let local = AnsweringNode { name, key, peers: self.peers(), monitor: monitor.clone() };
-        let served = api::serve(engine.clone(), local.clone(), grpc, bridge, self.stopped());
+        let served = api::serve(engine.clone(), local.clone(), grpc, self.stopped());
         let served = served.map_err(move |error| match error {
             ServeError::Store(error) => failed_read(&handle, &error),
             other => other.to_string(),
@@ -309,40 +301,6 @@ impl RunningNode {
             self.tasks.spawn(scrubber.run(self.stop.subscribe()));
         }
         Ok(())
-    }
-
-    /// Starts the tasks around the node's bridge. If the bridge runs apart, the function returns its service for the API.
-    fn start_bridge(
-        &mut self,
-        home: &Home,
-        embedded: bool,
-        recorder: &Recorder,
-        registry: &Registry,
-        monitor: &Monitor,
-    ) -> Result<Option<Routes>, SetupError> {
-        let Some(engine) = self.engine.as_ref().filter(|_| home.config.kafka.has_bridge()) else {
-            return Ok(None);
-        };
-        let state = BridgeState::open(home, engine.handle(), recorder, registry, monitor)?;
-        monitor.update_kafka(|kafka| kafka.is_embedded = embedded);
-        self.tasks.spawn(state.clone().run(self.stop.subscribe()));
-        let service = BridgeService::new(
-            engine.handle().clone(),
-            node_name(home),
-            state.clone(),
-            self.stop.subscribe(),
-        );
-        let routes = service.into_routes(home.config.kafka.bridge_apart.clone());
-        let Some(settings) = home.child_settings()? else { return Ok(Some(routes)) };
-        let supervisor = Supervisor {
-            settings: ChildSettings { embedded, ..settings },
-            log_level: home.config.log_level(),
-            log_format: home.config.log.format,
-            routes,
-            state,
-        };
-        self.tasks.spawn_on(supervisor.run(self.stop.subscribe()).map(Ok), &self.api.handle);
-        Ok(None)
     }
 
     /// Starts the task that ends when the disk has space for the write buffers, which opening the stores flushes.

@@ -50,7 +50,7 @@ pub(in crate::cli) struct CreateRole {
     /// Name of the role.
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Permissions, separated by commas: chain, events, rules, submit, node, audit, bridge. Nearly every command
+    /// Permissions, separated by commas: chain, events, rules, submit, node, audit, records. Nearly every command
     /// needs `chain`.
     #[arg(long, required_unless_present = "inherits", value_delimiter = ',', value_parser = parse_permission)]
     permissions: Vec<Permission>,

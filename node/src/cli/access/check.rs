@@ -23,7 +23,7 @@ pub(in crate::cli) struct Check {
     /// A group in the user's token, such as group:corp/soc (repeatable).
     #[arg(long, value_parser = parse_principal)]
     group: Vec<String>,
-    /// The permission: chain, events, rules, submit, node, audit or bridge.
+    /// The permission: chain, events, rules, submit, node, audit or records.
     #[arg(long, value_parser = parse_permission)]
     permission: Permission,
     /// Tenant of the object, or `*` for an object that mixes tenants. Without this option, any tenant suffices,
@@ -98,7 +98,7 @@ impl Check {
         let Some(tenant) = self.tenant.as_deref() else {
             return match self.permission {
                 Permission::Audit => Label::Mixed,
-                Permission::Bridge => Label::Everything,
+                Permission::Records => Label::Everything,
                 _ => Label::Common,
             };
         };
@@ -112,7 +112,7 @@ impl Check {
             Permission::Rules => Label::Tenant(tenant),
             Permission::Chain | Permission::Node => Label::Common,
             Permission::Audit => Label::Mixed,
-            Permission::Bridge => Label::Everything,
+            Permission::Records => Label::Everything,
         }
     }
 }

@@ -1,43 +1,47 @@
-//! Reads and filters the dead letters of the nodes and of a gateway. The content of a dead letter is not proven.
+//! Finds, reads and filters the dead letters of topics and files. The content of a dead letter is not proven.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use clap::Args;
 use cybermesh_client::Cluster;
-use cybermesh_gateway::DeadStream;
+use cybermesh_gateway::DeadLetters;
+use cybermesh_ingest::dead_file::DeadFile;
 use cybermesh_ingest::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
-use cybermesh_ingest::kafka::{Connection, KafkaError, Reader, TopicPartition, read_at, scan};
+use cybermesh_ingest::kafka::{Connection, KafkaError, TopicPartition, read_at, scan};
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, ItemId};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 
-use super::gateway;
 use crate::cli::gateway::read_config;
-use crate::cli::nodes::BrokerArgs;
+use crate::cli::nodes::{BrokerArgs, NodeArgs};
 use crate::local::SENSOR_KEY;
-
-/// The start of a mark's value. The offset of a retried dead letter of the same partition follows.
-pub(super) const RETRIED_MARK: &str = "cybermesh.retried ";
 
 /// Options that say where dead letters are.
 #[derive(Args)]
 pub(super) struct Places {
+    /// Select by topic or file (repeatable): an inbound topic such as `ai.anomalies.v1`, `control.dlq.v1` for events
+    /// that a block rejected, or the name of a file such as `siem.dead`.
+    #[arg(long, value_name = "TOPIC")]
+    topic: Vec<String>,
     /// Also read the dead letters of the gateway that has this configuration file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Read only the `.dead` files in this folder of a forwarder or a gateway. No node and no broker is needed.
+    #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    data: Option<PathBuf>,
     #[command(flatten)]
     brokers: BrokerArgs,
+    #[command(flatten)]
+    nodes: NodeArgs,
 }
 
 /// Options that select dead letters.
 #[derive(Args)]
 pub(super) struct Filter {
-    /// Select by topic (repeatable): an inbound topic such as `ai.anomalies.v1`, `control.dlq.v1` for events that a
-    /// block rejected, or the topic, Redis stream or `.dlq` file of a gateway's source.
-    #[arg(long, value_name = "TOPIC")]
-    topic: Vec<String>,
     /// Select by error code (repeatable).
     #[arg(long, value_name = "CODE")]
     code: Vec<String>,
@@ -45,71 +49,90 @@ pub(super) struct Filter {
     places: Places,
 }
 
-/// The selected topics, Redis streams and files with dead letters.
+/// The selected topics and files with dead letters.
 #[derive(Default)]
 pub(super) struct Queues {
-    /// The brokers, which only a gateway without Kafka sources may lack.
+    cluster: Option<Cluster>,
+    /// The brokers, if a topic is selected.
     pub(super) connection: Option<Connection>,
-    topics: Vec<String>,
-    streams: Vec<DeadStream>,
-    files: Vec<PathBuf>,
+    pub(super) topics: Vec<String>,
+    pub(super) files: Vec<PathBuf>,
     codes: Vec<String>,
 }
 
 impl Places {
-    pub(super) fn open(&self, cluster: &Cluster) -> Result<Queues, Failure> {
-        let settings = self.config.as_deref().map(read_config).transpose()?;
-        let config = settings.as_ref().zip(self.config.as_deref().and_then(Path::parent));
-        let files = gateway::find_files(&cluster.folder.join(SENSOR_KEY), config);
-        let streams = config.map(|(settings, folder)| DeadStream::all(settings, folder)).unwrap_or_default();
-        let mut topics: Vec<_> =
-            INBOUND_DLQ_TOPICS.into_iter().chain([REJECTED_TOPIC]).map(str::to_owned).collect();
-        topics.extend(
-            settings.iter().flat_map(|settings| &settings.sources).map(|source| source.dead_letter_topic()),
-        );
-        let needs_broker = self.brokers.are_known(cluster) || settings.is_none() && files.is_empty();
-        let connection = needs_broker.then(|| self.brokers.find(cluster)).transpose()?;
-        Ok(Queues { connection, topics, streams, files, codes: Vec::new() })
+    pub(super) fn open(&self) -> Result<Queues, Failure> {
+        let mut queues = Queues::default();
+        if let Some(folder) = &self.data {
+            queues.files = dead_files(folder).map_err(|error| Failure::file(folder, &error))?;
+        } else {
+            let cluster = self.nodes.find()?;
+            queues.files = self.gateway_files(&cluster.folder.join(SENSOR_KEY))?;
+            if self.brokers.are_known(&cluster) || (self.config.is_none() && queues.files.is_empty()) {
+                queues.connection = Some(self.brokers.find(&cluster)?);
+                queues.topics =
+                    INBOUND_DLQ_TOPICS.into_iter().chain([REJECTED_TOPIC]).map(str::to_owned).collect();
+            }
+            queues.cluster = Some(cluster);
+        }
+
+        if !self.topic.is_empty() {
+            queues.select(&self.topic)?;
+        }
+        Ok(queues)
     }
+
+    /// Returns the files beside `default_key`, and the existing files of the sources in `--config`.
+    fn gateway_files(&self, default_key: &Path) -> Result<Vec<PathBuf>, Failure> {
+        let mut files = dead_files(&default_key.with_file_name("")).unwrap_or_default();
+        if let Some(config) = &self.config {
+            let sources = DeadLetters::all(&read_config(config)?, &config.with_file_name(""), default_key);
+            files.extend(sources.into_iter().map(|dead| dead.path));
+        }
+
+        let mut files: Vec<_> = files.iter().filter_map(|path| fs::canonicalize(path).ok()).collect();
+        files.sort();
+        files.dedup();
+        Ok(files)
+    }
+}
+
+fn dead_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(folder)?.flatten().map(|entry| entry.path());
+    Ok(paths.filter(|path| path.extension().is_some_and(|extension| extension == "dead")).collect())
 }
 
 impl Filter {
-    pub(super) fn open(&self, cluster: &Cluster) -> Result<Queues, Failure> {
-        let mut all = self.places.open(cluster)?;
-        if self.topic.is_empty() {
-            return Ok(Queues { codes: self.code.clone(), ..all });
-        }
-        let mut wanted = Queues { connection: all.connection, codes: self.code.clone(), ..Queues::default() };
-        let with_suffix = |name: &String| match name.as_str() {
-            name if name == REJECTED_TOPIC || name.ends_with(".dlq") || name.ends_with(".dlq.1") => {
-                name.to_owned()
-            }
-            name => format!("{name}.dlq"),
-        };
-        for name in self.topic.iter().map(with_suffix).collect::<BTreeSet<_>>() {
-            if let Some(stream) = all.streams.extract_if(.., |stream| stream.name == name).next() {
-                wanted.streams.push(stream);
-            } else if gateway::is_of_lines(Path::new(&name)) {
-                wanted.files.push(name.into());
-            } else if all.topics.contains(&name) || has_topic(wanted.connection.as_ref(), &name)? {
-                wanted.topics.push(name);
-            } else {
-                return Err(Failure::usage(
-                    format!("--topic matches no topic with dead letters: {name} does not exist"),
-                    "use a topic that `cybermesh dlq stats` prints; a Redis stream also needs --config",
-                ));
-            }
-        }
-        Ok(wanted)
+    pub(super) fn open(&self) -> Result<Queues, Failure> {
+        Ok(Queues { codes: self.code.clone(), ..self.places.open()? })
     }
 }
 
-fn has_topic(connection: Option<&Connection>, topic: &str) -> Result<bool, KafkaError> {
-    let Some(connection) = connection else { return Ok(false) };
-    Ok(!Reader::new(connection, "cybermesh-cli", true)?.partitions(topic)?.is_empty())
-}
-
 impl Queues {
+    fn select(&mut self, names: &[String]) -> Result<(), Failure> {
+        let is_named = |topic: &str, name: &str| topic == name || topic.strip_suffix(".dlq") == Some(name);
+        for name in names {
+            let is_file = self.files.iter().any(|path| path.ends_with(name));
+            if !is_file && !self.topics.iter().any(|topic| is_named(topic, name)) {
+                return Err(Failure::usage(
+                    format!("--topic {name} matches no topic or file with dead letters"),
+                    "use a name that `cybermesh dlq stats` prints, with the same --config or --data",
+                ));
+            }
+        }
+
+        self.files.retain(|path| names.iter().any(|name| path.ends_with(name)));
+        self.topics.retain(|topic| names.iter().any(|name| is_named(topic, name)));
+        if self.topics.is_empty() {
+            self.connection = None;
+        }
+        Ok(())
+    }
+
+    pub(super) fn cluster(&self) -> Result<&Cluster, Failure> {
+        self.cluster.as_ref().ok_or_else(|| Failure::usage("no node is configured", "leave --data out"))
+    }
+
     /// Calls `take` for every selected dead letter.
     pub(super) fn for_each(&self, mut take: impl FnMut(DlqEntry)) -> Result<(), Failure> {
         let mut select = |entry: DlqEntry| {
@@ -118,90 +141,66 @@ impl Queues {
             }
         };
         if let Some(connection) = &self.connection {
+            // Bridges repeat the records of `control.*` after a takeover, and in groups of their own.
+            let mut rejected = BTreeSet::new();
             scan(connection, &self.topics, |at, record| {
-                DlqEntry::read(at, record).into_iter().for_each(&mut select)
+                if at.topic != REJECTED_TOPIC
+                    || rejected.insert(sha256(&[record.value.as_deref().unwrap_or_default()]))
+                {
+                    DlqEntry::read(at, record).into_iter().for_each(&mut select);
+                }
             })?;
         }
-        self.files.iter().try_for_each(|file| gateway::read_file(file, &mut select))?;
-        self.walk_streams(|entry| {
-            select(entry);
-            false
-        })
-    }
-
-    /// Returns the names of the retried dead letters in the topics of a gateway.
-    pub(super) fn retried(&self) -> Result<BTreeSet<String>, Failure> {
-        let mut names = BTreeSet::new();
-        let mut topics = self.topics.clone();
-        topics.retain(|topic| topic != REJECTED_TOPIC && !INBOUND_DLQ_TOPICS.contains(&topic.as_str()));
-        if let Some(connection) = self.connection.as_ref().filter(|_| !topics.is_empty()) {
-            scan(connection, &topics, |TopicPartition { topic, partition }, record| {
-                let value = record.value.filter(|_| record.headers.is_empty()).unwrap_or_default();
-                let offset = str::from_utf8(&value).ok().and_then(|text| text.strip_prefix(RETRIED_MARK));
-                // A forged mark must not hide the dead letters that are still to come.
-                let offset =
-                    offset.and_then(|text| text.parse::<u64>().ok()).filter(|at| *at < record.offset);
-                names.extend(offset.map(|offset| format!("{topic}/{partition}@{offset}")));
-            })?;
-        }
-        Ok(names)
-    }
-
-    /// Moves these dead letters back into their Redis streams, and returns their number.
-    pub(super) fn requeue(&self, names: &BTreeSet<String>) -> Result<usize, Failure> {
-        if !names.is_empty() {
-            self.walk_streams(|entry| names.contains(&entry.name))?;
-        }
-        Ok(names.len())
-    }
-
-    fn walk_streams(&self, mut visit: impl FnMut(DlqEntry) -> bool) -> Result<(), Failure> {
-        for stream in &self.streams {
-            block_on(stream.walk(|dead| visit(gateway::of_stream(stream, dead))))?;
+        for path in &self.files {
+            read_file(path)?.for_each(&mut select);
         }
         Ok(())
     }
 
-    /// Reads the dead letter of this name.
+    /// Reads a dead letter. Its name begins with the name of one of the files or topics.
     pub(super) fn read_by_name(&self, name: &str) -> Result<DlqEntry, Failure> {
         let unknown = || {
             Failure::not_found(format!("no dead letter is named {name}"))
-                .with_remedy("copy a name from `cybermesh dlq list`, and pass the same --config")
+                .with_remedy("copy a name from `cybermesh dlq list`, and pass the same --config or --data")
         };
-        let mut found = None;
-        let mut find = |entry: DlqEntry| {
-            if entry.name == name {
-                found = Some(entry);
+        let (queue, id) = name.split_once('/').ok_or_else(unknown)?;
+        for path in self.files.iter().filter(|path| path.ends_with(queue)) {
+            if let Some(entry) = read_file(path)?.find(|entry| entry.name == name) {
+                return Ok(entry);
             }
+        }
+
+        let topic = self.topics.iter().find(|topic| *topic == queue).ok_or_else(unknown)?;
+        let (partition, offset) = id.split_once('@').ok_or_else(unknown)?;
+        let (Some(connection), Ok(partition), Ok(offset)) =
+            (&self.connection, partition.parse(), offset.parse())
+        else {
+            return Err(unknown());
         };
-        if let Some((file, _)) =
-            name.rsplit_once(':').filter(|(file, _)| gateway::is_of_lines(Path::new(file)))
-        {
-            gateway::read_file(Path::new(file), find)?;
-        } else if name.contains('#') {
-            self.walk_streams(|entry| {
-                find(entry);
-                false
-            })?;
+        let place = TopicPartition { topic: topic.clone(), partition };
+        read_at(connection, &place, offset)?
+            .and_then(|record| DlqEntry::read(&place, record))
+            .ok_or_else(unknown)
+    }
+
+    /// Asks a node for the outcomes of `events`, without proofs.
+    pub(super) fn outcomes(
+        &self,
+        events: impl Iterator<Item = ItemId>,
+    ) -> Result<BTreeMap<ItemId, Code>, Failure> {
+        let mut events = events.peekable();
+        if events.peek().is_none() {
+            return Ok(BTreeMap::new());
         }
-        if let Some(entry) = found {
-            return Ok(entry);
-        }
-        let (connection, (topic_partition, offset)) =
-            self.connection.as_ref().zip(place_of(name)).ok_or_else(unknown)?;
-        let record = read_at(connection, &topic_partition, offset)?;
-        record.and_then(|record| DlqEntry::read(&topic_partition, record)).ok_or_else(unknown)
+        let cluster = self.cluster()?;
+        let found = block_on(async { Ok(cluster.client().await?.outcomes(events, Duration::ZERO).await) })?;
+        Ok(found.into_iter().filter_map(|(id, found)| Some((id, found.ok()?))).collect())
     }
 }
 
-/// Parses the name of a dead letter in Kafka into its partition and offset.
-pub(super) fn place_of(name: &str) -> Option<(TopicPartition, u64)> {
-    let (topic_partition, offset) = name.rsplit_once('@')?;
-    let (topic, partition) = topic_partition.rsplit_once('/')?;
-    Some((
-        TopicPartition { topic: topic.to_owned(), partition: partition.parse().ok()? },
-        offset.parse().ok()?,
-    ))
+fn read_file(path: &Path) -> Result<impl Iterator<Item = DlqEntry>, Failure> {
+    let letters = DeadFile::new(path.to_owned()).read()?;
+    Ok(letters.into_iter().map(move |letter| DlqEntry::of_file(path, letter)))
 }
 
 /// Returns the newest dead letter on these topics that contains the event `id`.
@@ -222,17 +221,4 @@ pub(in crate::cli) fn find_by_event(
         }
     })?;
     Ok(newest)
-}
-
-/// Asks a node for the outcomes of `events`, without proofs.
-pub(super) fn outcomes(
-    cluster: &Cluster,
-    events: impl Iterator<Item = ItemId>,
-) -> Result<BTreeMap<ItemId, Code>, Failure> {
-    let mut events = events.peekable();
-    if events.peek().is_none() {
-        return Ok(BTreeMap::new());
-    }
-    let found = block_on(async { Ok(cluster.client().await?.outcomes(events, Duration::ZERO).await) })?;
-    Ok(found.into_iter().filter_map(|(id, found)| Some((id, found.ok()?))).collect())
 }

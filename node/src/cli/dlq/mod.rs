@@ -1,15 +1,14 @@
 //! `cybermesh dlq`: lists, shows, retries and purges dead letters.
 //!
-//! A dead letter is a record that was refused before it reached a block, by a node or by the gateway, or an event
-//! that a block rejected. The commands read dead letters without proof; [`show`] asks a node for the proven outcome. A
-//! retry writes a refused record, with its whole bundle, to its topic again. A rejected event has used its sequence number and needs
-//! a signed [`redrive`] instead.
+//! The topics have the records that a bridge refused and the events that a block rejected. `.dead` files have the
+//! records of gateways and forwarders. The commands read dead letters without proof; [`show`] asks a node for the proven
+//! outcome.
 
 // This module computes with numbers from a broker, and an overflow would end the process.
 #![deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)]
 
 mod entry;
-mod gateway;
+mod files;
 mod migrate;
 mod retry;
 mod show;
@@ -17,7 +16,8 @@ mod show;
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand, ValueEnum};
-use cybermesh_ingest::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS};
+use cybermesh_ingest::dead_file::DeadFile;
+use cybermesh_ingest::dlq_entry::{DlqEntry, REJECTED_TOPIC, Source};
 use cybermesh_ingest::kafka::{is_embedded, purge};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Code, ItemId};
@@ -28,9 +28,8 @@ use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
 pub(super) use entry::find_by_event;
 pub(super) use show::describe;
 
-use super::nodes::{BrokerArgs, NodeArgs};
 use super::output::{Answer, plural, printable};
-use entry::{Filter, outcomes};
+use entry::{Filter, Places};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -46,9 +45,11 @@ pub(super) enum Command {
     /// needs a redrive: a request that contains the proof of the rejection and is signed with a service key
     /// (--key). An event that arrived after its stream had skipped its sequence number also needs a redrive.
     ///
+    /// The running gateway maps its records again. The records of a forwarder's sink need --data and --sinks.
+    ///
     /// With --migrate-to, a redrive also replaces the schema version, the labels and the payload of its event.
     Retry(retry::Retry),
-    /// Delete old dead letters of the inbound topics. Events that a block rejected stay, because they are
+    /// Delete old dead letters of files and inbound topics. Events that a block rejected stay, because they are
     /// part of the chain's history.
     Purge(Purge),
 }
@@ -57,8 +58,6 @@ pub(super) enum Command {
 pub(super) struct Stats {
     #[command(flatten)]
     filter: Filter,
-    #[command(flatten)]
-    nodes: NodeArgs,
 }
 
 #[derive(Args)]
@@ -71,8 +70,6 @@ pub(super) struct List {
     status: Option<Status>,
     #[command(flatten)]
     filter: Filter,
-    #[command(flatten)]
-    nodes: NodeArgs,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -81,8 +78,6 @@ enum Status {
     Open,
     /// All events of the record have been applied since.
     Applied,
-    /// The record has been written to the topic of the gateway's source again.
-    Retried,
 }
 
 #[derive(Args)]
@@ -91,9 +86,7 @@ pub(super) struct Purge {
     #[arg(long, value_name = "AGE", value_parser = duration_ms)]
     older_than: u64,
     #[command(flatten)]
-    brokers: BrokerArgs,
-    #[command(flatten)]
-    nodes: NodeArgs,
+    places: Places,
 }
 
 pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
@@ -108,7 +101,7 @@ pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
 
 fn stats(arguments: &Stats) -> Result<Answer, Failure> {
     let mut counts: BTreeMap<_, (u64, u64)> = BTreeMap::new();
-    arguments.filter.open(&arguments.nodes.find()?)?.for_each(|entry| {
+    arguments.filter.open()?.for_each(|entry| {
         let (count, newest) = counts.entry((entry.queue, printable(&entry.code))).or_default();
         (*count, *newest) = (count.saturating_add(1), entry.time_ms.max(*newest));
     })?;
@@ -121,20 +114,17 @@ fn stats(arguments: &Stats) -> Result<Answer, Failure> {
 }
 
 fn list(arguments: &List) -> Result<Answer, Failure> {
-    let cluster = arguments.nodes.find()?;
-    let queues = arguments.filter.open(&cluster)?;
-    let retried = queues.retried()?;
+    let queues = arguments.filter.open()?;
     let mut events = BTreeSet::new();
     if arguments.status.is_some() {
         queues.for_each(|entry| events.extend(entry.ids()))?;
     }
-    let known = outcomes(&cluster, events.into_iter())?;
+    let known = queues.outcomes(events.into_iter())?;
     let mut newest = BTreeMap::new();
     let mut count = 0_u64;
     queues.for_each(|entry| {
         let status = match shown_event(&entry, &known) {
             Some(event) if is_applied(known.get(&event.id())) => Status::Applied,
-            _ if retried.contains(&entry.name) => Status::Retried,
             _ => Status::Open,
         };
         if arguments.status.is_some_and(|wanted| wanted != status) {
@@ -147,7 +137,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         }
     })?;
     // The dead letters are listed even if no node is reachable.
-    let outcomes = outcomes(&cluster, newest.values().flat_map(DlqEntry::ids));
+    let outcomes = queues.outcomes(newest.values().flat_map(DlqEntry::ids));
     let row = |entry: &DlqEntry| {
         let event = outcomes.as_ref().map_or(entry.events.first(), |known| shown_event(entry, known));
         let more = match entry.events.len().saturating_sub(1) {
@@ -159,14 +149,15 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
             (event.id().to_string(), format!("{} {}{more}", fields.entity_kind, fields.entity_value))
         });
         let now = match (event, &outcomes) {
-            (None, _) if retried.contains(&entry.name) => "retried",
             (None, _) => "no event",
             (Some(_), Err(_)) => "unknown",
             (Some(event), Ok(outcomes)) => outcomes.get(&event.id()).map_or("none known", |code| code.name()),
         };
         // The note of a bundle names the event at fault, which need not be the event of this row.
         let is_bundle = entry.events.len() > 1;
-        let has_message = entry.code == Code::PolicyDenied.name() || entry.is_of_gateway() || is_bundle;
+        let has_message = entry.code == Code::PolicyDenied.name()
+            || is_bundle
+            || matches!(entry.source, Source::File { .. });
         let message = if has_message { printable(&entry.note) } else { String::new() };
         vec![
             utc_from_ms(entry.time_ms),
@@ -193,15 +184,23 @@ fn is_applied(outcome: Option<&Code>) -> bool {
 }
 
 fn purge_old(arguments: &Purge) -> Result<Answer, Failure> {
-    let connection = arguments.brokers.find(&arguments.nodes.find()?)?;
-    if is_embedded(&connection)? {
-        return Err(Failure::usage(
-            "the broker of `cybermesh dev` cannot delete records",
-            "purging needs Apache Kafka; the embedded broker loses its records when `dev` exits",
-        ));
-    }
+    let mut queues = arguments.places.open()?;
+    queues.topics.retain(|topic| topic != REJECTED_TOPIC);
     let before = now_ms().saturating_sub(arguments.older_than);
-    let topics = INBOUND_DLQ_TOPICS.map(str::to_owned);
-    let count = block_on(async { Ok(purge(&connection, &topics, before).await?) })?;
+
+    let mut count = 0;
+    if let Some(connection) = &queues.connection {
+        if is_embedded(connection)? {
+            return Err(Failure::usage(
+                "the broker of `cybermesh dev` cannot delete records",
+                "purging a topic needs Apache Kafka; select files with --topic or --data",
+            ));
+        }
+        count = block_on(async { Ok(purge(connection, &queues.topics, before).await?) })?;
+    }
+    for path in queues.files {
+        let deleted = DeadFile::new(path).retain(|letter| letter.time_ms >= before)?;
+        count = (deleted as u64).saturating_add(count);
+    }
     Ok(Answer::new(format!("deleted {} older than {}", plural(count, "dead letter"), utc_from_ms(before))))
 }

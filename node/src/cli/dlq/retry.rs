@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use cybermesh_client::redrive::{self, Candidate, Outcome};
 use cybermesh_client::{ClientError, Cluster};
+use cybermesh_ingest::dead_file::DeadFile;
 use cybermesh_ingest::dlq_entry::{DlqEntry, Source};
-use cybermesh_ingest::kafka::{KafkaError, Sender, TopicPartition};
+use cybermesh_ingest::kafka::{KafkaError, Sender};
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::event::SignedEvent;
@@ -18,9 +19,9 @@ use cybermesh_proto::{Class, Code, Digest, ItemId};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 
-use super::entry::{Filter, Queues, RETRIED_MARK, outcomes, place_of};
+use super::entry::{Filter, Queues};
+use super::files::{FileOptions, KEPT, REQUESTED, Reason};
 use super::migrate::Migrator;
-use crate::cli::nodes::NodeArgs;
 use crate::cli::output::Answer;
 use crate::cli::passphrase::PassphraseFile;
 use crate::local::SERVICE_KEY;
@@ -32,10 +33,10 @@ const ATTEMPTS_MAX: u32 = 5;
 /// The answer names at most 20 of the dead letters that are given up.
 const NAMES_MAX: usize = 20;
 /// The refusals that can pass by themselves.
-const HEALING: [Code; 3] = [Code::QuotaExceeded, Code::MempoolShare, Code::EventBeyondSpan];
-/// The pause between two retries of such a refusal doubles from 1 s to 30 s.
+const HEALING: [Code; 2] = [Code::QuotaExceeded, Code::EventBeyondSpan];
+/// The pause between two looks at such events doubles from 1 s to 4 s.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// The outcome of an event that an earlier redrive has applied.
 const NOT_NEEDED: &str = "not needed";
 /// The outcome of an event whose redrive could not be built or sent.
@@ -45,20 +46,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between polls for the broker's acknowledgements.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The name and the explanation of a reason why dead letters stay.
-type Reason = (&'static str, &'static str);
 const TRUNCATED: Reason = ("too large", "the dead letter contains only the start of the record");
-const NO_RECORD: Reason = (
-    "without record",
-    "a source with `encrypt_for` keeps only the position; take the record from the source",
-);
 const UNREADABLE: Reason = ("skipped", "the record contains no readable event and would fail again");
-const RETRIED: Reason = ("already retried", "the topic has a mark; `dlq list --status retried` names them");
 const UNSETTLED: Reason =
     ("still open", "the event has no outcome yet; run the command again, or raise --within");
 const DECIDED: Reason = ("already decided", "a block has applied or rejected the event");
-const IN_FILE: Reason =
-    ("in a file", "only its detector writes a log; `dlq show --out` saves a line for you to append");
 
 #[derive(Args)]
 pub(in crate::cli) struct Retry {
@@ -81,41 +73,41 @@ pub(in crate::cli) struct Retry {
     #[arg(long, value_name = "FILE", requires = "migrate_to")]
     transforms: Option<PathBuf>,
     /// Seconds for which --all keeps retrying, with backoff, the events that a quota, a full share of the mempool or
-    /// their stream's window has refused.
+    /// their stream's window has refused. The command waits as long for the gateway.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     within: u64,
+    #[command(flatten)]
+    files: FileOptions,
     #[command(flatten)]
     passphrase: PassphraseFile,
     #[command(flatten)]
     filter: Filter,
-    #[command(flatten)]
-    nodes: NodeArgs,
 }
 
 pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
-    let cluster = arguments.nodes.find()?;
+    let queues = arguments.filter.open()?;
     // The files are opened first, so that a bad one fails the command before any record is written.
-    let of_cluster = Some(cluster.folder.join(SERVICE_KEY)).filter(|file| file.exists());
+    let of_cluster =
+        queues.cluster().ok().map(|cluster| cluster.folder.join(SERVICE_KEY)).filter(|file| file.exists());
     let key = arguments.key.clone().or(of_cluster);
     let keys = key.map(|file| open_service_keys(&file, &arguments.passphrase)).transpose()?;
     let migrator = arguments.transforms.as_deref().map(Migrator::read).transpose()?;
-    let queues = arguments.filter.open(&cluster)?;
+    let within = Duration::from_secs(arguments.within);
     let mut retries =
         Retries { sender: queues.connection.as_ref().map(Sender::new).transpose()?, ..Retries::default() };
     if arguments.all {
-        retry_all(&queues, &cluster, &mut retries, Duration::from_secs(arguments.within))?;
+        retry_all(&queues, &mut retries, within)?;
     }
     for name in &arguments.dead_letters {
         retries.take(queues.read_by_name(name)?);
     }
     let written = retries.written()?;
     let late = retries.sent.saturating_sub(written);
-    // The records of a gateway have no id, so a second retry would give a second event.
-    if let Some(sender) = retries.sender.as_ref().filter(|_| late == 0) {
-        sender.write_all(&retries.marks)?;
+    let of_files = retries.retry_files(arguments, within)?;
+    let mut answer = Answer::new(format!("records written again: {}", written.saturating_add(of_files)));
+    if retries.left.contains_key(&KEPT) || retries.left.contains_key(&REQUESTED) {
+        answer = answer.with_exit(Exit::Error);
     }
-    let requeued = queues.requeue(&retries.of_redis)?;
-    let answer = Answer::new(format!("records written again: {}", written.saturating_add(requeued)));
     let answer = match late {
         0 => answer,
         late => answer
@@ -132,7 +124,7 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
             answer.with_exit(Exit::Error).field("given up", why)
         }
     };
-    retries.redrive_skipped(&cluster)?;
+    retries.redrive_skipped(&queues)?;
     let mut rejected = retries.rejected;
     if let Some((migrator, to)) = migrator.zip(arguments.migrate_to) {
         for candidate in &mut rejected {
@@ -146,7 +138,7 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
     }
     let answer = match keys {
         _ if rejected.is_empty() => answer,
-        Some(keys) => redrive_all(answer, &cluster, &keys, rejected)?,
+        Some(keys) => redrive_all(answer, queues.cluster()?, &keys, rejected)?,
         None => answer.with_exit(Exit::Error).field(
             "not retried",
             format!("{}: the sequence number is already used or skipped; pass --key with a service key to attempt a redrive", rejected.len()),
@@ -159,24 +151,23 @@ pub(super) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
 }
 
 /// Retries the open dead letters. An event whose code can heal is watched, and retried again from its next dead letter.
-fn retry_all(
-    queues: &Queues,
-    cluster: &Cluster,
-    retries: &mut Retries,
-    within: Duration,
-) -> Result<(), Failure> {
+fn retry_all(queues: &Queues, retries: &mut Retries, within: Duration) -> Result<(), Failure> {
     let (begun, mut pause) = (Instant::now(), PAUSE_MIN);
     let (mut taken, mut watched) = (BTreeSet::new(), BTreeSet::new());
+    let mut due = Duration::ZERO;
     loop {
+        // A bridge refuses again at once, so the attempts are spread over the whole time.
+        let is_due = begun.elapsed() >= due;
+        if is_due {
+            due = due.saturating_add(within.div_f64(ATTEMPTS_MAX.into()));
+        }
+
         let is_first = taken.is_empty();
-        let mut open = open_dead_letters(queues, cluster, |rejected| {
+        let open = open_dead_letters(queues, |entry| {
             if is_first {
-                retries.take(rejected);
+                retries.take(entry);
             }
         })?;
-        for _ in queues.retried()?.iter().filter(|name| open.remove(*name) && is_first) {
-            retries.leave(RETRIED);
-        }
         if open.is_empty() {
             return Ok(());
         }
@@ -189,13 +180,13 @@ fn retry_all(
             }
             watched.extend(healing);
             waiting = usize::from(healing.is_some()).saturating_add(waiting);
-            if !taken.insert(entry.name.clone()) {
+            if !is_due || !taken.insert(entry.name.clone()) {
                 return;
             }
-            if !entry.events.is_empty() || entry.is_of_gateway() {
-                retries.take(entry);
-            } else {
+            if entry.events.is_empty() {
                 retries.leave(UNREADABLE);
+            } else {
+                retries.take(entry);
             }
         })?;
         retries.written()?;
@@ -212,33 +203,29 @@ fn retry_all(
 }
 
 /// Returns the names of the newest dead letter of each distinct refused record, unless all its events have outcomes.
-/// The node's reply needs no proof, because a duplicate event is harmless. Each distinct rejected event goes to
-/// `take_rejected`, so that a bulk redrive reads its topic only once.
-fn open_dead_letters(
-    queues: &Queues,
-    cluster: &Cluster,
-    mut take_rejected: impl FnMut(DlqEntry),
-) -> Result<BTreeSet<String>, Failure> {
+/// The node's reply needs no proof, because a duplicate event is harmless. Each distinct rejected event, and each
+/// dead letter of a file, goes to `take`, so that it is read only once.
+fn open_dead_letters(queues: &Queues, mut take: impl FnMut(DlqEntry)) -> Result<BTreeSet<String>, Failure> {
     let (mut names, mut rejected) = (BTreeSet::new(), BTreeSet::new());
     let mut by_attempts: BTreeMap<_, BTreeMap<u32, (String, Vec<ItemId>)>> = BTreeMap::new();
     queues.for_each(|entry| match &entry.source {
         Source::Rejected(_) => {
             if rejected.insert(likeness(&entry)) {
-                take_rejected(entry);
+                take(entry);
             }
         }
-        Source::Record { record, .. } if !entry.is_of_gateway() => {
+        Source::Record { record, .. } => {
             let (attempts, events) = (attempts(record), entry.ids().collect());
             by_attempts.entry(likeness(&entry)).or_default().insert(attempts, (entry.name, events));
         }
-        _ => names.extend([entry.name]),
+        Source::File { .. } => take(entry),
     })?;
     // Each retry counts one up, so a count after a jump may be forged.
     let newest = Vec::from_iter(by_attempts.into_values().filter_map(|letters| {
         let follows = |last: &(u32, _), next: &(u32, _)| next.0.checked_sub(last.0) == Some(1);
         Some(letters.into_iter().reduce(|last, next| if follows(&last, &next) { next } else { last })?.1)
     }));
-    let outcomes = outcomes(cluster, newest.iter().flat_map(|(_, events)| events).copied())?;
+    let outcomes = queues.outcomes(newest.iter().flat_map(|(_, events)| events).copied())?;
     for (name, events) in newest {
         if events.is_empty() || events.iter().any(|event| is_open(outcomes.get(event))) {
             names.insert(name);
@@ -280,12 +267,10 @@ struct Retries {
     rejected: Vec<Candidate>,
     /// The events of bundles that were refused for their sequence numbers. Some may have taken effect.
     skipped: Vec<SignedEvent>,
-    /// The marks for the gateway's dead letters whose records were sent.
-    marks: Vec<(TopicPartition, Vec<u8>)>,
     /// The names of the dead letters whose records have used all attempts.
     given_up: Vec<String>,
-    /// The names of the dead letters to move back into their Redis streams.
-    of_redis: BTreeSet<String>,
+    /// The IDs of the dead letters to retry in each file.
+    of_files: BTreeMap<PathBuf, BTreeSet<String>>,
     /// The numbers of the dead letters that stay, by reason.
     left: BTreeMap<Reason, usize>,
 }
@@ -303,15 +288,10 @@ impl Retries {
         }
         // Each retry lets one more burst pass a quota, so a large backlog needs many retries.
         let is_limited = entry.code != Code::QuotaExceeded.name();
-        let is_of_gateway = entry.is_of_gateway();
         match entry.source {
-            _ if entry.lacks_record() => self.leave(NO_RECORD),
             Source::Rejected(_) => self.leave(UNREADABLE),
-            Source::Line { .. } => self.leave(IN_FILE),
-            Source::Record { full_length: Some(_), .. } | Source::Entry { is_truncated: true, .. } => {
-                self.leave(TRUNCATED);
-            }
-            Source::Entry { .. } => self.of_redis.extend([entry.name]),
+            Source::File { path, id, .. } => self.of_files.entry(path).or_default().extend([id]),
+            Source::Record { full_length: Some(_), .. } => self.leave(TRUNCATED),
             Source::Record { record, .. } if is_limited && attempts(&record) >= ATTEMPTS_MAX => {
                 self.given_up.push(entry.name);
             }
@@ -320,16 +300,24 @@ impl Retries {
                 record.headers.retain(|(name, _)| name != ATTEMPT_HEADER);
                 record.headers.push((ATTEMPT_HEADER.to_owned(), Some(next.to_string().into_bytes())));
                 self.send(&origin.topic, &record);
-                if let Some((partition, offset)) = place_of(&entry.name).filter(|_| is_of_gateway) {
-                    self.marks.push((partition, format!("{RETRIED_MARK}{offset}").into_bytes()));
-                }
             }
         }
     }
 
+    /// Retries the dead letters of files, and returns the number of those that are done.
+    fn retry_files(&mut self, arguments: &Retry, within: Duration) -> Result<usize, Failure> {
+        let mut done = 0;
+        for (path, ids) in std::mem::take(&mut self.of_files) {
+            let left = arguments.files.retry(&DeadFile::new(path), &ids, &arguments.passphrase, within)?;
+            done = ids.len().saturating_sub(left.len()).saturating_add(done);
+            left.into_iter().for_each(|reason| self.leave(reason));
+        }
+        Ok(done)
+    }
+
     /// Adds the skipped events that have had no effect to those that need a redrive.
-    fn redrive_skipped(&mut self, cluster: &Cluster) -> Result<(), Failure> {
-        let outcomes = outcomes(cluster, self.skipped.iter().map(|event| event.id()))?;
+    fn redrive_skipped(&mut self, queues: &Queues) -> Result<(), Failure> {
+        let outcomes = queues.outcomes(self.skipped.iter().map(|event| event.id()))?;
         for event in std::mem::take(&mut self.skipped) {
             if is_open(outcomes.get(&event.id())) {
                 self.rejected.push(Candidate::new(event, Code::EventSeqUsed.name().to_owned()));

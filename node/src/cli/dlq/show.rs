@@ -9,8 +9,7 @@ use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Failure, files};
 
-use super::entry::{Places, outcomes};
-use crate::cli::nodes::NodeArgs;
+use super::entry::Places;
 use crate::cli::output::{Answer, printable};
 
 /// The command prints 1,000 characters of a record, and `--out` saves all of it.
@@ -25,16 +24,16 @@ pub(in crate::cli) struct Show {
     out: Option<PathBuf>,
     #[command(flatten)]
     places: Places,
-    #[command(flatten)]
-    nodes: NodeArgs,
 }
 
 pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
-    let cluster = arguments.nodes.find()?;
-    let entry = arguments.places.open(&cluster)?.read_by_name(&arguments.dead_letter)?;
+    let queues = arguments.places.open()?;
+    let entry = queues.read_by_name(&arguments.dead_letter)?;
     let answer = describe(Answer::new(format!("dead letter {} (not proven)", entry.name)), &entry);
+    let is_in_file = matches!(entry.source, Source::File { .. });
     let answer = match entry.events.as_slice() {
         [event] => {
+            let cluster = queues.cluster()?;
             let id = event.id();
             let fields = event.event();
             let now = match block_on(cluster.query(async |mut client| Ok(client.past_item(id).await?))) {
@@ -55,17 +54,17 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
                 .field("producer", event.producer().to_string())
                 .field("current outcome", now)
         }
-        [] if entry.lacks_record() => {
+        [] if is_in_file && entry.content().is_empty() => {
             answer.field("record", "empty, or left out because the source encrypts")
         }
-        [] if entry.is_of_gateway() => {
+        [] if is_in_file => {
             let start: String =
                 String::from_utf8_lossy(entry.content()).chars().take(SHOWN_CHARS_MAX).collect();
             answer.field("record", printable(&start))
         }
         [] => answer.field("event", "cannot be decoded"),
         events @ [first, ..] => {
-            let known = outcomes(&cluster, entry.ids());
+            let known = queues.outcomes(entry.ids());
             let outcome = |id| match &known {
                 Ok(known) => known.get(&id).map_or("none known", |code| code.name()),
                 Err(_) => "unknown: no node answers",
@@ -92,11 +91,21 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
 /// Adds the fields of a dead letter to `answer`.
 pub(in crate::cli) fn describe(answer: Answer, entry: &DlqEntry) -> Answer {
     let code = Code::ALL.iter().copied().find(|code| code.name() == entry.code);
+    let (meaning, remedy) = match code {
+        Some(Code::EventMalformed) if matches!(entry.source, Source::File { .. }) => {
+            ("the source cannot parse the record", "check the program that wrote the record")
+        }
+        Some(code) => (code.meaning(), code.remedy()),
+        None if entry.code.is_empty() => {
+            ("the record was not delivered", "remove the cause, and run `cybermesh dlq retry`")
+        }
+        None => ("this version of cybermesh does not know the code", "use a newer version of cybermesh"),
+    };
     let answer = answer
         .field("code", printable(&entry.code))
-        .field("meaning", code.map_or("this version of cybermesh does not know the code", Code::meaning))
+        .field("meaning", meaning)
         .field("because", printable(&entry.note))
-        .field("do", code.map_or("use a newer version of cybermesh", Code::remedy))
+        .field("do", remedy)
         .field_as("time", utc_from_ms(entry.time_ms), entry.time_ms);
     match &entry.source {
         Source::Record { origin, record, full_length } => {
@@ -108,8 +117,6 @@ pub(in crate::cli) fn describe(answer: Answer, entry: &DlqEntry) -> Answer {
             }
         }
         Source::Rejected(_) => answer.field("origin", "a block that rejected the event"),
-        Source::Entry { origin, .. } | Source::Line { origin, .. } => {
-            answer.field("origin", printable(origin))
-        }
+        Source::File { place, .. } => answer.field("place", printable(place)),
     }
 }

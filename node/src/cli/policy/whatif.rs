@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use cybermesh_answers::{Error, State};
-use cybermesh_client::{Cluster, HeightSource, Source as _, SourceError};
+use cybermesh_client::{Cluster, Detail, HeightSource, Source as _, SourceError};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_policy::whatif::{History, Limits, Present, Tally, WhatIf, WhatIfError};
@@ -69,7 +69,7 @@ pub(super) async fn run(arguments: &Arguments, format: Format) -> Result<Answer,
         None => (after_early_heights(&cluster, arguments.since, last.height.get()).await?, arguments.since),
     };
     let started = Instant::now();
-    let answer = replay(&mut whatif, cluster, Height::new(from), since_ms, &last).await?;
+    let answer = replay(&mut whatif, &cluster, Height::new(from), since_ms, &last).await?;
     let rate = (whatif.events as f64 / started.elapsed().as_secs_f64()) as u64;
     let answer = answer
         .with_headline(headline)
@@ -119,12 +119,12 @@ async fn after_early_heights(cluster: &Cluster, since_ms: u64, last: u64) -> Res
 /// Replays the heights from `next` to `last` that are not older than `since_ms`. The answer says where it began.
 async fn replay(
     whatif: &mut WhatIf<'_>,
-    cluster: Cluster,
+    cluster: &Cluster,
     mut next: Height,
     since_ms: u64,
     last: &Decision,
 ) -> Result<Answer, Failure> {
-    let mut source = HeightSource::new("whatif", cluster.channels, cluster.nodes, cluster.chain, true);
+    let mut source = HeightSource::new("whatif", &cluster.beginning_at(None), Detail::Items);
     let (mut answer, mut is_cut, mut shown) = (None, false, Instant::now());
     while next <= last.height {
         let heights = match source.read(next).await {

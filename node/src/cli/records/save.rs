@@ -38,8 +38,8 @@ const CURSORS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A gap counts as final after 100,000 later numbers, which bounds the memory for records that a lying bridge has
 /// written too early.
 const EARLY_RECORDS_MAX: usize = 100_000;
-/// A commits record precedes the other records of its height. 5 s cover a takeover by another bridge between them.
-const LATE_RECORDS_WAIT: Duration = Duration::from_secs(5);
+/// A commits record precedes the other records of its height. 15 s cover a takeover by another bridge between them.
+const LATE_RECORDS_WAIT: Duration = Duration::from_secs(15);
 const LATE_RECORDS_POLL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]

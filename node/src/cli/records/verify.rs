@@ -8,11 +8,10 @@ use std::process::ExitCode;
 
 use clap::Args;
 use cybermesh_answers::json::names::ruleaction;
-use cybermesh_ingest::kafka::outcome;
 use cybermesh_keys::Fast;
-use cybermesh_proto::message::pb::control::v1::RuleRecord;
+use cybermesh_proto::message::pb::control::v1::{EventRecord, RuleRecord};
 use cybermesh_proto::message::record_from_bytes;
-use cybermesh_proto::{ChainId, Code, Height, ItemId};
+use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId};
 use cybermesh_service::{Exit, Failure};
 use cybermesh_verify::{Defect, Pass, Report, SavedCheck, Scope};
 use prost::Message as _;
@@ -212,4 +211,12 @@ fn row(finding: &Defect) -> Vec<String> {
     let code = refusal.code.name().into();
     let note = refusal.note.to_string();
     vec![topic.clone(), partition.to_string(), or_dash(offset), or_dash(number), code, note]
+}
+
+/// Extracts the event ID and the outcome from a record of `control.events.v1`.
+fn outcome(record: &[u8]) -> Option<(ItemId, Code)> {
+    let leaf = record_from_bytes(record).ok()?.leaf?;
+    let event = EventRecord::decode(leaf.value.as_slice()).ok()?;
+    let code = u16::try_from(event.outcome).ok().and_then(Code::from_number)?;
+    Some((Digest::from_slice(&event.event_id).map(ItemId)?, code))
 }

@@ -1,11 +1,15 @@
 //! The forwarder's source, with nodes that lie, stay silent or have pruned.
 
 mod command;
+mod commits;
+mod slow;
 
 use std::time::Duration;
 
 use cybermesh_api::pb;
-use cybermesh_client::{Channels, Endpoint, HeightSource, ProvenHeight, Source as _, SourceError};
+use cybermesh_client::{
+    Channels, Cluster, Detail, Endpoint, HeightSource, ProvenHeight, Source as _, SourceError,
+};
 use cybermesh_proto::Height;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, pending};
@@ -23,9 +27,13 @@ pub type StreamForgery = Box<dyn Fn(Pages) -> Pages + Send>;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn source(node: &Node, nodes: &[&Endpoint], items: bool) -> HeightSource {
+fn source(node: &Node, nodes: &[&Endpoint], detail: Detail) -> HeightSource {
+    HeightSource::new("test", &cluster(node, nodes, Channels::default()), detail)
+}
+
+fn cluster(node: &Node, nodes: &[&Endpoint], channels: Channels) -> Cluster {
     let nodes = nodes.iter().copied().cloned().collect();
-    HeightSource::new("test", Channels::default(), nodes, node.chain_id(), items)
+    Cluster { chain: node.chain_id(), folder: ".".into(), nodes, brokers: Vec::new(), channels }
 }
 
 async fn read(source: &mut HeightSource, from: u64) -> Result<Vec<ProvenHeight>, SourceError> {
@@ -45,7 +53,7 @@ fn faulty(proxied: &ProxiedClient, forgery: impl Fn(Pages) -> Pages + Send + 'st
 async fn source_reads_across_epochs_and_then_follows_the_chain() {
     let mut node = node_with_blocks();
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
-    let mut source = source(&node, &[&honest], true);
+    let mut source = source(&node, &[&honest], Detail::Items);
     let heights = read(&mut source, 1).await.unwrap();
     let contents = heights.iter().map(|height| height.contents.as_ref().unwrap());
     let found: Vec<_> = contents.map(|one| (one.items.len(), one.validators.n(), one.qc.is_some())).collect();
@@ -65,10 +73,14 @@ async fn height_larger_than_a_message_arrives_whole() {
     let mut node = Node::new();
     node.decide_large();
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
-    for with_items in [false, true] {
-        let height = read(&mut source(&node, &[&honest], with_items), 1).await.unwrap().remove(0);
+    for detail in [Detail::Records, Detail::Items, Detail::Commits] {
+        let height = read(&mut source(&node, &[&honest], detail), 1).await.unwrap().remove(0);
         assert_eq!(height.leaves.iter().filter(|leaf| leaf.event.len() > 60_000).count(), 100);
-        assert_eq!(height.contents.map(|contents| contents.items.len()), with_items.then_some(100));
+        assert_eq!(
+            height.contents.map(|contents| contents.items.len()),
+            (detail == Detail::Items).then_some(100)
+        );
+        assert_eq!(height.commit.is_some(), detail == Detail::Commits);
     }
 }
 
@@ -79,7 +91,7 @@ async fn page_needs_only_its_own_batches() {
     node.decide_large();
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     let mut client = pb::node_client::NodeClient::new(Channels::default().open(&honest).await.unwrap());
-    let request = pb::HeightsRequest { from_height: 1, items: true, since_ms: 0 };
+    let request = pb::HeightsRequest { from_height: 1, items: true, ..Default::default() };
     let mut pages = client.heights(request).await.unwrap().into_inner();
     for _ in 0..2 {
         assert!(pages.message().await.unwrap().unwrap().encoded_len() >= cybermesh_api::HEIGHTS_PAGE_BYTES);
@@ -92,7 +104,7 @@ async fn lying_node_is_named_and_the_next_node_is_asked() {
     let node = node_with_blocks();
     let proxied = ProxiedClient::new(&node).await;
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
-    let expected = read(&mut source(&node, &[&honest], true), 1).await.unwrap();
+    let expected = read(&mut source(&node, &[&honest], Detail::Items), 1).await.unwrap();
     let forgeries: [fn(&mut pb::HeightsReply); 6] = [
         |page| drop(page.parts[0].leaves.pop()),
         |page| page.parts[0].leaves[0][40] ^= 1,
@@ -108,9 +120,9 @@ async fn lying_node_is_named_and_the_next_node_is_asked() {
             Ok::<_, Status>(page)
         };
         let liar = faulty(&proxied, move |pages| pages.map(forged).boxed());
-        let error = read(&mut source(&node, &[&liar], true), 1).await.unwrap_err().to_string();
+        let error = read(&mut source(&node, &[&liar], Detail::Items), 1).await.unwrap_err().to_string();
         assert!(error.contains("the reply of faulty failed verification"), "forgery {number}: {error}");
-        let heights = read(&mut source(&node, &[&liar, &honest], true), 1).await.unwrap();
+        let heights = read(&mut source(&node, &[&liar, &honest], Detail::Items), 1).await.unwrap();
         assert_eq!((numbers(&heights), &heights[0].leaves), (vec![1, 2, 3], &expected[0].leaves));
     }
 }
@@ -126,12 +138,15 @@ async fn node_with_a_newer_format_is_not_blamed_and_the_next_node_is_asked() {
         Ok::<_, Status>(page)
     };
     let newer = faulty(&proxied, move |pages| pages.map(raise_format).boxed());
-    let error = read(&mut source(&node, &[&newer], false), 1).await.unwrap_err().to_string();
+    let error = read(&mut source(&node, &[&newer], Detail::Records), 1).await.unwrap_err().to_string();
     assert!(
         error.contains("(protocol.too_new: upgrade this program)") && !error.contains("failed"),
         "{error}"
     );
-    assert_eq!(numbers(&read(&mut source(&node, &[&newer, &honest], false), 1).await.unwrap()), [1, 2, 3]);
+    assert_eq!(
+        numbers(&read(&mut source(&node, &[&newer, &honest], Detail::Records), 1).await.unwrap()),
+        [1, 2, 3]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -140,7 +155,7 @@ async fn node_that_goes_silent_does_not_stall_the_source() {
     let proxied = ProxiedClient::new(&node).await;
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     let silent = faulty(&proxied, |pages| pages.take(1).chain(pending()).boxed());
-    let mut source = source(&node, &[&silent, &honest], false);
+    let mut source = source(&node, &[&silent, &honest], Detail::Records);
     assert_eq!(numbers(&read(&mut source, 1).await.unwrap()), [1, 2, 3]);
     node.decide(vec![node.event(4)]);
     assert_eq!(numbers(&read(&mut source, 4).await.unwrap()), [4]);
@@ -160,23 +175,29 @@ async fn height_counts_as_pruned_only_if_enough_nodes_agree() {
     let away = endpoint_at("127.0.0.1:1");
     let gap = pruned_below(3);
 
-    let heights = read(&mut source(&full, &[&first, &second, &keeping], false), 1).await.unwrap();
+    let heights = read(&mut source(&full, &[&first, &second, &keeping], Detail::Records), 1).await.unwrap();
     assert_eq!(numbers(&heights), [1, 2, 3, 4]);
-    let alone = read(&mut source(&full, &[&first, &away], false), 1).await.unwrap_err();
+    let alone = read(&mut source(&full, &[&first, &away], Detail::Records), 1).await.unwrap_err();
     assert!(matches!(alone, SourceError::Unavailable(_)), "{alone}");
-    assert_eq!(read(&mut source(&full, &[&first, &away, &second], false), 1).await.unwrap_err(), gap);
-    assert_eq!(read(&mut source(&full, &[&first], false), 1).await.unwrap_err(), gap);
+    assert_eq!(
+        read(&mut source(&full, &[&first, &away, &second], Detail::Records), 1).await.unwrap_err(),
+        gap
+    );
+    assert_eq!(read(&mut source(&full, &[&first], Detail::Records), 1).await.unwrap_err(), gap);
 
     // A liar can neither deny the gap nor widen it.
     let proxied = ProxiedClient::new(&pruned).await;
     let liar = endpoint_at(&proxied.address);
     proxied.forge(claim_oldest(1));
-    assert_eq!(read(&mut source(&full, &[&liar, &first, &second], false), 1).await.unwrap_err(), gap);
+    assert_eq!(
+        read(&mut source(&full, &[&liar, &first, &second], Detail::Records), 1).await.unwrap_err(),
+        gap
+    );
     proxied.forge(claim_oldest(4));
-    assert_eq!(read(&mut source(&full, &[&liar, &first], false), 1).await.unwrap_err(), gap);
+    assert_eq!(read(&mut source(&full, &[&liar, &first], Detail::Records), 1).await.unwrap_err(), gap);
     // An offer above the node's proven height does not count.
     proxied.forge(claim_oldest(6));
-    let beyond = read(&mut source(&full, &[&liar], false), 1).await.unwrap_err();
+    let beyond = read(&mut source(&full, &[&liar], Detail::Records), 1).await.unwrap_err();
     assert!(matches!(beyond, SourceError::Unavailable(_)), "{beyond}");
 }
 
@@ -205,7 +226,7 @@ async fn node_that_keeps_refusing_its_own_oldest_height_is_no_longer_believed() 
     let (first, _stop_first) = serve_grpc(node.engine.clone()).await;
     let (second, _stop_second) = serve_grpc(node.engine.clone()).await;
     let proxied = ProxiedClient::new(&node).await;
-    let mut source = source(&node, &[&endpoint_at(&proxied.address), &first, &second], false);
+    let mut source = source(&node, &[&endpoint_at(&proxied.address), &first, &second], Detail::Records);
     for (from, oldest) in [(1, 2), (2, 3), (3, 4), (4, 7)] {
         proxied.forge(claim_oldest(from + 1));
         assert_eq!(read(&mut source, from).await.unwrap_err(), pruned_below(oldest));
@@ -220,7 +241,7 @@ async fn newest_height_is_the_highest_that_any_node_proves() {
     let (old, _stop_old) = serve_grpc(behind.engine.clone()).await;
     let (new, _stop_new) = serve_grpc(ahead.engine.clone()).await;
     let away = endpoint_at("127.0.0.1:1");
-    assert_eq!(source(&ahead, &[&old, &away, &new], false).newest().await, Ok(newest));
+    assert_eq!(source(&ahead, &[&old, &away, &new], Detail::Records).newest().await, Ok(newest));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -231,7 +252,7 @@ async fn stream_needs_an_unlimited_grant_and_ends_with_it() {
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     let [mut tenant, mut all] = keys.map(|key| {
         let channels = Channels::default().with_token(&key).unwrap();
-        HeightSource::new("test", channels, vec![honest.clone()], node.chain_id(), false)
+        HeightSource::new("test", &cluster(&node, &[&honest], channels), Detail::Records)
     });
     let error = read(&mut tenant, 1).await.unwrap_err().to_string();
     assert!(error.contains("for tenant `*`, without limits") && error.contains("authz."), "{error}");
@@ -257,7 +278,7 @@ async fn grant_for_all_tenants_with_a_limit_gets_no_heights() {
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     for (name, key) in keys {
         let channels = Channels::default().with_token(&key).unwrap();
-        let mut heights = HeightSource::new("test", channels, vec![honest.clone()], node.chain_id(), false);
+        let mut heights = HeightSource::new("test", &cluster(&node, &[&honest], channels), Detail::Records);
         let error = read(&mut heights, 1).await.unwrap_err();
         assert!(error.to_string().contains("authz.deny"), "a limit on the {name}: {error}");
     }

@@ -33,7 +33,7 @@ pub use rule::{
     SCOPES_MAX, ScopeRow,
 };
 pub use stream::USERS_MAX;
-pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, Marks, STREAMS_MAX, Stream};
+pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream};
 
 use cybermesh_proto::numbered;
 use cybermesh_proto::wire::{Wire, decode_canonical};

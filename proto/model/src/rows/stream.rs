@@ -14,6 +14,8 @@ pub const STREAMS_MAX: u16 = 64;
 
 /// The sequence numbers in one group. The marks of a group share a row of about 170 bytes.
 pub const GROUP_SEQS: u64 = USERS_MAX as u64;
+/// The number of groups whose marks are stored. These groups cover 65,536 sequence numbers.
+pub const GROUPS_KEPT: u64 = 2048;
 /// The number of events that consume the sequence numbers of a group.
 pub const USERS_MAX: usize = 32;
 

@@ -13,14 +13,15 @@ use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{Outlook, Parent, outlook};
 use cybermesh_executor::genesis::{carry_over, first_rows};
-use cybermesh_executor::is_used_by;
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::secret::Secret;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::{AcceptAll, key_list};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::rows::{KeyRow, PrincipalRow, RightsRevision, RoleRow, Space, keys};
+use cybermesh_model::rows::{
+    KeyRow, Marks, PrincipalRow, RightsRevision, RoleRow, Space, Stream, keys, read,
+};
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::{Decision, Item};
@@ -174,8 +175,12 @@ pub fn continued(old: TestChain, last: Decision) -> TestChain {
 fn continued_chain_applies_only_the_events_that_the_old_chain_lacked() {
     let mut chain = continued_after(chain(), [1, 3, 40].map(|seq| finding(seq, "eve")).into());
     let is_known = |(seq, user)| {
-        is_used_by(&chain.store, detector("det").id(), 0, seq, finding(seq, user).identity().unwrap())
-            .unwrap()
+        let det = detector("det");
+        let stream: Stream = read(&chain.store, &keys::stream(det.id(), 0)).unwrap().unwrap();
+        let (group, offset) = Marks::place(seq);
+        let older = read::<Marks>(&chain.store, &keys::marks(det.id(), 0, group)).unwrap();
+        older.unwrap_or(stream.newest).users.get(offset)
+            == Some(&Marks::of(finding(seq, user).identity().unwrap()))
     };
     assert_eq!([(3, "eve"), (40, "eve")].map(is_known), [true; 2]);
     assert_eq!([(2, "eve"), (3, "bob"), (41, "eve")].map(is_known), [false; 3]);

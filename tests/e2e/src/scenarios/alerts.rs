@@ -12,7 +12,7 @@ use cybermesh_state::Store;
 use crate::faulty_machine::{self, FaultyMachines};
 use crate::launch::RESERVE_MIB;
 use crate::load::Load;
-use crate::operator::{edit_node_settings, metric};
+use crate::operator::metric;
 use crate::producers::{self, KafkaProducers};
 use crate::prometheus::Prometheus;
 use crate::scenarios::{scrub, topic_changes};
@@ -64,10 +64,11 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Fired, TestError> {
     broker::set_state("down")?;
     cluster.kill(FAULTY)?;
     let (file, original) = isolate(cluster)?;
-    edit_node_settings(cluster, FAULTY, "brokers = ", "bridge_apart = \"local\"\n# ")?;
+    cluster.local.bridges[FAULTY].kill()?;
     cluster.start_node(FAULTY)?;
     alerts.await_firing(cluster).await?;
     broker::set_state("up")?;
+    cluster.start_bridge(FAULTY)?;
     cluster.kill(FAULTY)?;
     fs::write(file, original)?;
 

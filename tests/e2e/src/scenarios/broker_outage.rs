@@ -1,15 +1,13 @@
 //! Stops the broker while events arrive through the API.
 //!
-//! **Checks**: events are decided throughout, and the nodes count the records that wait. After the broker returns, all
+//! **Checks**: events are decided throughout, and the bridges measure the delay. After the broker returns, all
 //! records are published and no event is lost.
 
 use std::time::{Duration, Instant};
 
-use crate::bridges::{UNPUBLISHED, await_bus};
 use crate::control::ControlObserver;
 use crate::load::Load;
-use crate::operator::largest;
-use crate::{Plan, TestCluster, TestError, broker};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The load in events per second.
 const RATE: u64 = 100;
@@ -28,24 +26,18 @@ async fn scenario(
     let mut control = ControlObserver::start(cluster).await?;
     let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
     control.await_next_event(cluster).await?;
-    let log_lengths = |cluster: &TestCluster| {
-        (0..cluster.n()).map(|index| cluster.count_log_lines(index, "")).collect::<Vec<_>>()
-    };
-    let lines_before = log_lengths(cluster);
+    let lines_before = bridges::log_lines(cluster, "").len();
     broker::set_state("down")?;
     let before = load.done();
     let longest = load.longest_pause(cluster, outage, |_| {}).await?;
     let decided = load.done() - before;
     let sent = load.finish().await?;
-    let are_counted =
-        async |cluster: &TestCluster| largest(cluster, UNPUBLISHED).await.is_ok_and(|count| count >= decided);
-    cluster.until("a node counts the records of the outage", are_counted).await?;
-    let lines: Vec<_> =
-        log_lengths(cluster).iter().zip(lines_before).map(|(now, before)| now - before).collect();
+    bridges::await_total(cluster, "cybermesh_forward_delay_seconds", outage.as_secs()).await?;
+    let lines = bridges::log_lines(cluster, "").len() - lines_before;
 
     broker::set_state("up")?;
     let started = Instant::now();
-    await_bus(cluster, 0).await?;
+    bridges::await_bus(cluster).await?;
     let caught_up = started.elapsed();
     let applied = cluster.check_invariants(&sent).await?.applied;
     Ok(vec![
@@ -55,6 +47,6 @@ async fn scenario(
             format!("{decided}; the longest pause took {} ms", longest.as_millis()),
         ),
         ("all records published after", format!("{} ms", caught_up.as_millis())),
-        ("lines in each log", format!("{lines:?}")),
+        ("lines in the bridges' logs", lines.to_string()),
     ])
 }

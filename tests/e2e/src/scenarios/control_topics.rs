@@ -1,21 +1,25 @@
-//! Changes the outbound topics under a running cluster.
+//! Changes the outbound topics, the writer's position, and the settings of topics under a running cluster.
 //!
-//! **Checks**: after an epoch change that removes the writer, each topic is recreated, and then all at once. Each time,
-//! a new consumer verifies all records from Kafka alone. Every node notices a setting that could lose records.
+//! **Checks**: after an epoch change, a missing or uncertified position makes the writer say so and repeat all records. Then
+//! each topic is recreated, and then all at once. After `forward resend control`, a new consumer verifies all records from
+//! Kafka alone. Every bridge refuses an unsafe topic, and a refused source topic does not stop `control.*`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cybermesh_api::pb;
+use cybermesh_ingest::kafka::{Committed, TopicPartition};
+use cybermesh_proto::Digest;
 use cybermesh_verify::Topics;
 use rdkafka::admin::{AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::error::RDKafkaErrorCode;
 
-use super::topic_changes::{Admin, admin, check_results};
+use super::topic_changes::{Admin, admin, check_results, delete_group};
 use crate::control::ControlObserver;
-use crate::operator::{govern, metric};
-use crate::producers::KafkaProducers;
-use crate::{Plan, TestCluster, TestError, broker};
+use crate::error::ensure;
+use crate::operator::{govern, run_cli};
+use crate::producers::{KafkaProducers, TOPIC};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The number of records after each change.
 const RECORDS: u64 = 50;
@@ -36,6 +40,7 @@ pub async fn recreate(plan: &Plan, singly: usize) -> Result<Vec<(&'static str, S
         cluster.retire(1)?;
         cluster.until("the next epoch begins", has_changed).await?;
         producers.write_and_wait(cluster, &mut control, RECORDS).await?;
+        spoil_positions(cluster, &admin, &mut control).await?;
         drop(control);
 
         let topics = Topics::new(&cluster.local.genesis);
@@ -50,6 +55,7 @@ pub async fn recreate(plan: &Plan, singly: usize) -> Result<Vec<(&'static str, S
             replace(&admin, round).await?;
             let started = Instant::now();
             producers.write(RECORDS)?;
+            resend(cluster, round).await?;
             await_new_consumer(cluster, producers.events.len()).await?;
             let name = if let [(name, _)] = round { name } else { "all topics" };
             report.push(("verified again after", format!("{} s, {name}", started.elapsed().as_secs())));
@@ -60,6 +66,48 @@ pub async fn recreate(plan: &Plan, singly: usize) -> Result<Vec<(&'static str, S
         Ok(report)
     })
     .await
+}
+
+/// Deletes the writer's position, and then forges one below the newest height and one far above.
+async fn spoil_positions(
+    cluster: &mut TestCluster,
+    admin: &Admin,
+    control: &mut ControlObserver,
+) -> Result<(), TestError> {
+    let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    let group = bridges::group(cluster, bridges::SHARED_GROUP, "out");
+    let tp = TopicPartition { topic: "control.commits.v1".into(), partition: 0 };
+    for forged_height in [None, Some(cluster.height().await), Some(1_000_000)] {
+        cluster.stop_bridges()?;
+        if let Some(height) = forged_height {
+            let place = Committed { offset: 1, metadata: format!("height {height} block {}", Digest::ZERO) };
+            cluster
+                .until("the position is forged", async |_| {
+                    broker::commit(&connection, &group, &tp, &place).is_ok()
+                })
+                .await?;
+        } else {
+            delete_group(cluster, admin, "out").await?;
+        }
+
+        control.poll()?;
+        let goal = control.repeated + control.read;
+        cluster.start_bridge(0)?;
+        bridges::await_resets(cluster, "no_position", 1).await?;
+        control.until(cluster, "the writer repeats all records", |control| control.repeated >= goal).await?;
+    }
+    cluster.start_bridges()?;
+    bridges::await_bus(cluster).await
+}
+
+/// Fills recreated topics, as an operator does.
+async fn resend(cluster: &TestCluster, topics: &[(&str, i32)]) -> Result<(), TestError> {
+    let broker = cluster.brokers.as_ref().ok_or_else(broker::missing)?.bootstrap.as_str();
+    let mut words = vec!["forward", "resend", "control", "--broker", broker];
+    if let [(name, _)] = topics {
+        words.extend(["--topic", *name]);
+    }
+    run_cli(cluster, &words).await.map(drop)
 }
 
 /// Deletes topics, and creates them with their partition counts.
@@ -90,40 +138,56 @@ async fn await_new_consumer(cluster: &mut TestCluster, events: usize) -> Result<
     cluster.until("a new consumer verifies all records", verifies).await
 }
 
-/// Turns compaction on and off again, and returns the time until all nodes had noticed it.
-pub async fn compact(plan: &Plan) -> Result<Duration, TestError> {
+/// Gives a topic of each direction an unsafe setting for a while, and returns the rows of the report.
+pub async fn make_unsafe(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestError> {
     TestCluster::run(plan, async |cluster| {
-        let admin = admin(cluster.brokers.as_ref().ok_or_else(broker::missing)?)?;
         let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
         producers.write_and_wait(cluster, &mut control, RECORDS).await?;
-        let noticed = set_cleanup_policy(cluster, &admin, "compact", 1).await?;
+
+        let compacted = configure(cluster, "control.events.v1", ("cleanup.policy", "compact"), 1).await?;
         producers.write(RECORDS)?;
-        set_cleanup_policy(cluster, &admin, "delete", 0).await?;
+        configure(cluster, "control.events.v1", ("cleanup.policy", "delete"), 0).await?;
+        producers.check_outcomes(cluster, &mut control).await?;
+
+        // With this setting the broker would pass a producer's compression bomb on.
+        let compressed = configure(cluster, TOPIC, ("compression.type", "producer"), 1).await?;
+        let line = bridges::await_log(cluster, "needs compression.type=uncompressed").await?;
+        let before = control.events.len();
+        producers.write(RECORDS)?;
+        producers.await_delivery(cluster).await?;
+        producers.submit(cluster, 1).await?;
+        control.await_next_event(cluster).await?;
+        ensure(control.events.len() == before + 1, || "a bridge reads the refused topic".into())?;
+        configure(cluster, TOPIC, ("compression.type", "uncompressed"), 0).await?;
+
         producers.check_outcomes(cluster, &mut control).await?;
         cluster.check_invariants(&producers.sent_by_correct()).await?;
-        Ok(noticed)
+        Ok(vec![
+            ("compaction noticed after", format!("{} s", compacted.as_secs())),
+            ("compression noticed after", format!("{} s", compressed.as_secs())),
+            ("a bridge reported", line),
+        ])
     })
     .await
 }
 
-/// Changes the policy of `control.events.v1`, and returns the time until each node counts `problems`.
-async fn set_cleanup_policy(
+/// Changes a setting of a topic, and returns the time until each bridge counts `problems`.
+async fn configure(
     cluster: &mut TestCluster,
-    admin: &Admin,
-    policy: &str,
+    topic: &str,
+    (name, value): (&str, &str),
     problems: u64,
 ) -> Result<Duration, TestError> {
-    let change =
-        AlterConfig::new(ResourceSpecifier::Topic("control.events.v1")).set("cleanup.policy", policy);
+    let admin = admin(cluster.brokers.as_ref().ok_or_else(broker::missing)?)?;
+    let change = AlterConfig::new(ResourceSpecifier::Topic(topic)).set(name, value);
     for answer in admin.alter_configs(&[change], &AdminOptions::new()).await.map_err(std::io::Error::other)? {
         answer.map_err(|(_, why)| std::io::Error::other(why))?;
     }
+
     let started = Instant::now();
-    for index in 0..cluster.n() {
-        let has_noticed = async |cluster: &TestCluster| {
-            metric(cluster, index, "cybermesh_bus_topic_problems").await.is_ok_and(|count| count == problems)
-        };
-        cluster.until(&format!("the nodes notice cleanup.policy={policy}"), has_noticed).await?;
-    }
+    let have_noticed = async |cluster: &TestCluster| {
+        bridges::total(cluster, "cybermesh_bridge_topic_problems").await == problems * cluster.n() as u64
+    };
+    cluster.until(&format!("the bridges notice {name}={value}"), have_noticed).await?;
     Ok(started.elapsed())
 }

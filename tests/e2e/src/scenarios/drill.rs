@@ -19,10 +19,10 @@ use crate::cluster::{CAPTURE_FILE, TENANT};
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Sent;
-use crate::operator::{lag, path, run_cli};
+use crate::operator::{path, run_cli};
 use crate::producers::{KafkaProducers, is_applied};
 use crate::statements::Statements;
-use crate::{Plan, TestCluster, TestError, broker};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// Sends `events` events, and returns the lines of the report.
 pub async fn run(plan: &Plan, events: u64) -> Result<Vec<(&'static str, String)>, TestError> {
@@ -39,6 +39,7 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
     producers.write(share)?;
     old.await_next_event(cluster).await?;
     cluster.kill_all()?;
+    cluster.kill_bridges()?;
     for node in &cluster.local.nodes {
         std::fs::remove_dir_all(node.home.join("data"))?;
         std::fs::write(node.home.join(CAPTURE_FILE), [])?;
@@ -58,8 +59,8 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
         format!("the snapshot must have some events, but has {kept}")
     })?;
     producers.check_outcomes(cluster, &mut new).await?;
-    // A false dead letter can appear until every node has passed the last record.
-    cluster.until("all nodes have read ai.*", async |cluster| matches!(lag(cluster).await, Ok(0))).await?;
+    // A false dead letter can appear until the bridges have passed the last record.
+    bridges::await_bus(cluster).await?;
     producers.check_outcomes(cluster, &mut new).await?;
     let applied = check_effects(cluster, &new.events).await?;
 
@@ -98,6 +99,7 @@ async fn recover(cluster: &mut TestCluster, snapshot: &str) -> Result<Height, Te
     cluster.local.genesis = genesis;
     cluster.start_all()?;
     cluster.ready().await?;
+    cluster.start_bridges()?;
     Ok(height)
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::ensure;
 use crate::producers::KafkaProducers;
-use crate::{Plan, TestCluster, TestError, operator};
+use crate::{Plan, TestCluster, TestError, bridges};
 
 /// The flooded topic. The other producers write to a different topic.
 const TOPIC: &str = "ai.evidence.v1";
@@ -19,9 +19,9 @@ const RECORDS: u64 = 300;
 pub struct Report {
     /// The time until the other producers had all their outcomes, before and during the flood.
     pub waited: [Duration; 2],
-    /// The highest source lag at the moment when the other producers had their outcomes.
+    /// The records of the flood without an outcome, at the moment when the other producers had their outcomes.
     pub lag: u64,
-    /// The time from the start of the flood until no node lagged.
+    /// The time from the start of the flood until no bridge lagged.
     pub drained: Duration,
 }
 
@@ -39,16 +39,13 @@ async fn scenario(cluster: &mut TestCluster, events: u64) -> Result<Report, Test
     let started = Instant::now();
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     let waited = [before, started.elapsed()];
-    let lag = operator::lag(cluster).await?;
-    ensure(lag > 0, || "the flood was drained before the other producers had their outcomes".into())?;
-    let mut left = Ok(lag);
-    cluster
-        .until("no node lags", async |cluster| {
-            left = operator::lag(cluster).await;
-            !matches!(left, Ok(1..))
-        })
-        .await?;
-    left?;
+    let lag = events.saturating_sub((control.events.len() - producers.events.len()) as u64);
+    // One record in a hundred reuses a number and one is far ahead, so these may never get an outcome.
+    ensure(lag > events / 50, || {
+        "the flood was drained before the other producers had their outcomes".into()
+    })?;
+    producers.await_delivery(cluster).await?;
+    bridges::await_bus(cluster).await?;
     let drained = started.elapsed();
     producers.check_outcomes(cluster, &mut control).await?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;

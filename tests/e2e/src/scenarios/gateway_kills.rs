@@ -10,7 +10,8 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use cybermesh_ingest::kafka::{Connection, TopicPartition, TopicSpec, ensure_topics, scan};
-use cybermesh_proto::event::Bundle;
+use cybermesh_proto::event::{BareEvent, Bundle};
+use cybermesh_proto::message::record_from_bytes;
 
 use crate::control::ControlObserver;
 use crate::error::ensure;
@@ -24,7 +25,7 @@ const TOPIC: &str = "ids.alerts";
 const PARTITIONS: u32 = 3;
 /// The size of each record, which becomes the payload.
 const RECORD_BYTES: usize = 512;
-/// The longest random delay before a kill, longer than a transaction takes.
+/// The longest random delay before a kill, longer than a batch takes.
 const KILL_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The gateway's configuration file.
 const SETTINGS: &str = r#"
@@ -34,7 +35,6 @@ tenant = "acme"
 [[source]]
 topic = "ids.alerts"
 number = 0
-to = "ai.anomalies.v1"
 begin = "oldest"
 
 [source.event]
@@ -50,7 +50,7 @@ confidence_bp = 1000
 pub struct Report {
     /// The number of applied events, one for each record.
     pub events: usize,
-    /// The content of the source topic.
+    /// The events that the producer has sent.
     pub written: Written,
     /// The number of kills of the producer.
     pub kills: u64,
@@ -58,12 +58,12 @@ pub struct Report {
     pub seconds: u64,
 }
 
-/// The committed bundles on the source topic.
+/// The events on a topic.
 #[derive(Clone, Debug, Default)]
 pub struct Written {
     /// The last number of each stream.
     pub streams: Vec<usize>,
-    /// The number of bundles.
+    /// The number of Kafka records, which on the source topic are bundles.
     pub bundles: usize,
     /// The number of further copies of events.
     pub copies: usize,
@@ -96,16 +96,8 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     drop(gateway);
     let refused = control.events.values().filter(|code| !producers::is_applied(**code)).count();
     ensure(refused == 0, || format!("{refused} events were not applied"))?;
-    // Records after a killed gateway's open transaction become readable only when the broker aborts it.
-    let mut written = Ok(None);
-    cluster
-        .until("all events are committed", async |_| {
-            written = Written::check(&connection, events);
-            !matches!(written, Ok(None))
-        })
-        .await?;
-    let written = written?.unwrap_or_default();
-    ensure(written.copies == 0, || format!("{} events were committed twice", written.copies))?;
+    let written = Written::check_decided(&connection, events)?;
+    let written = written.ok_or_else(|| TestError::Violation("a record has no event".into()))?;
     cluster.check_invariants(&Sent::new()).await?;
     Ok(Report { events: control.events.len(), written, kills, seconds })
 }
@@ -141,24 +133,48 @@ fn write(connection: &Connection, numbers: Range<u64>) -> Result<(), TestError> 
 }
 
 impl Written {
-    /// Checks that each input has one event, each number one event, and no stream a gap. Returns `None` if events are
-    /// still missing.
+    /// Checks the bundles on the source topic.
     pub(super) fn check(connection: &Connection, events: u64) -> Result<Option<Self>, TestError> {
+        Self::check_topic(connection, producers::TOPIC, events, |value| {
+            let bundle = Bundle::decode(value).ok()?;
+            bundle
+                .events()
+                .iter()
+                .map(|signed| BareEvent::decode(signed.event_bytes().to_vec()).ok())
+                .collect()
+        })
+    }
+
+    /// Checks the events that the chain has applied.
+    fn check_decided(connection: &Connection, events: u64) -> Result<Option<Self>, TestError> {
+        Self::check_topic(connection, "control.events.v1", events, |value| {
+            let leaf = record_from_bytes(&value).ok()?.leaf?;
+            Some(vec![BareEvent::decode(leaf.event[..].to_vec()).ok()?])
+        })
+    }
+
+    /// Checks that each input has one event, each number one event, and no stream a gap. Returns `None` if events are missing.
+    fn check_topic(
+        connection: &Connection,
+        topic: &str,
+        events: u64,
+        decode: fn(Vec<u8>) -> Option<Vec<BareEvent>>,
+    ) -> Result<Option<Self>, TestError> {
         let mut written = Self::default();
         let mut inputs = BTreeMap::new();
         let mut streams = BTreeMap::<u32, BTreeSet<u64>>::new();
         let (mut unread, mut twice) = (0, 0);
-        scan(connection, &[producers::TOPIC.to_owned()], |_, record| {
-            let Ok(bundle) = Bundle::decode(record.value.unwrap_or_default()) else {
+        scan(connection, &[topic.to_owned()], |_, record| {
+            let Some(decoded) = decode(record.value.unwrap_or_default()) else {
                 unread += 1;
                 return;
             };
             written.bundles += 1;
-            for signed in bundle.events() {
-                let event = signed.event();
+            for bare in decoded {
+                let event = bare.event();
                 let is_new_number = streams.entry(event.stream).or_default().insert(event.seq);
-                match inputs.insert((event.entity_value.clone(), event.content_sha256.clone()), signed.id()) {
-                    Some(id) if id == signed.id() => written.copies += 1,
+                match inputs.insert((event.entity_value.clone(), event.content_sha256.clone()), bare.id()) {
+                    Some(id) if id == bare.id() => written.copies += 1,
                     None if is_new_number => {}
                     _ => twice += 1,
                 }

@@ -143,9 +143,6 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
     for node in &cluster.local.nodes {
         arguments.extend(["--peer".into(), format!("{}={}", node.plan.name, node.plan.address)]);
     }
-    if let Some(brokers) = &cluster.brokers {
-        arguments.extend(["--broker".into(), brokers.bootstrap.clone()]);
-    }
     run_cli(cluster, &arguments).await?;
     let home = PathBuf::from(home);
     let settings = std::fs::read_to_string(home.join("config.toml"))?;

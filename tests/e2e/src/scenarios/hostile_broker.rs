@@ -1,7 +1,8 @@
 //! A proxy corrupts the broker's answers to all bridges, while events arrive by gRPC.
 //!
 //! **Checks**: no node ends, and events are decided throughout. When the answers are intact again, every record is
-//! published. The scenario has a network of its own, because a corrupted answer can name any host.
+//! published, and events from Kafka are decided. The scenario has a network of its own, because
+//! a corrupted answer can name any host.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -11,6 +12,7 @@ use crate::broker_proxy::BrokerProxy;
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Load;
+use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, bridges};
 
 /// The load in events per second, and the number of events in one step.
@@ -26,7 +28,10 @@ async fn scenario(
     cluster: &mut TestCluster,
     time: Duration,
 ) -> Result<Vec<(&'static str, String)>, TestError> {
-    let proxies = BrokerProxy::for_each_node(cluster).await?;
+    cluster.stop_bridges()?;
+    let proxies = BrokerProxy::for_each_bridge(cluster)?;
+    cluster.start_bridges()?;
+    cluster.restarts_bridges = true;
     let mut control = ControlObserver::start(cluster).await?;
     let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
     control.await_next_event(cluster).await?;
@@ -35,7 +40,7 @@ async fn scenario(
     let mut processes = BTreeSet::new();
     let longest = load
         .longest_pause(cluster, time, |cluster| {
-            processes.extend(cluster.running().filter_map(|index| bridges::pid(cluster, index)));
+            processes.extend(bridges::pids(cluster));
         })
         .await?;
     proxies.iter().for_each(|proxy| proxy.corrupts.store(false, Ordering::Relaxed));
@@ -50,8 +55,11 @@ async fn scenario(
     let events = usize::try_from(load.done()).unwrap_or(usize::MAX);
     control.until(cluster, "every record is published", |control| control.has_all(events)).await?;
     let caught_up = started.elapsed();
-    bridges::await_bus(cluster, 0).await?;
-    let applied = cluster.check_invariants(&sent).await?.applied;
+
+    let (mut producers, _) = KafkaProducers::start(cluster).await?;
+    producers.continue_after(&sent);
+    producers.write_and_wait(cluster, &mut control, 100).await?;
+    let applied = cluster.check_invariants(&producers.sent_by_correct()).await?.applied;
     Ok(vec![
         ("corrupted answers", format!("{corrupted:?}")),
         ("processes that ended", format!("{} bridges, no node", processes.len().saturating_sub(cluster.n()))),

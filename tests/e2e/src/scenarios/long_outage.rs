@@ -1,15 +1,15 @@
 //! Stops the broker for three times the maximum event age while producers keep writing. The waiting events
 //! far exceed the bridges' prefetch queues.
 //!
-//! **Checks**: no event is lost, and old events end with `event.applied_late`. Every node catches up within
-//! its memory limits.
+//! **Checks**: no event is lost, and old events end with `event.applied_late`. Nodes and bridges catch up
+//! within their memory limits.
 
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::Code;
 
 use crate::error::ensure;
-use crate::operator::{govern, lag, memory_mb, metric};
+use crate::operator::{govern, memory_mb};
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, bridges, broker};
 
@@ -58,16 +58,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let started = Instant::now();
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     let catch_up = started.elapsed();
-    // Every node reads all records, including the records that another node submits.
-    cluster.until("every node has read everything", async |cluster| {
-        for index in 0..cluster.n() {
-            if !matches!(metric(cluster, index, "cybermesh_bus_source_read").await, Ok(read) if read >= producers.records) {
-                return false;
-            }
-        }
-        matches!(lag(cluster).await, Ok(0))
-    })
-    .await?;
+    bridges::await_bus(cluster).await?;
     let most = memory(cluster)?;
     ensure(most < before + MEMORY_MB, || format!("a node took {most:.0} MB, {before:.0} before"))?;
     producers.check_outcomes(cluster, &mut control).await?;
@@ -81,8 +72,8 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
 /// Returns the highest peak memory of any node with its bridge, in MB.
 fn memory(cluster: &TestCluster) -> Result<f64, TestError> {
     let mut most: f64 = 0.0;
-    for node in cluster.local.nodes.iter().filter_map(|node| node.pid()) {
-        let processes = bridges::children(node).into_iter().chain([node]);
+    for (node, bridge) in cluster.local.nodes.iter().zip(&cluster.local.bridges) {
+        let processes = node.pid().into_iter().chain(bridge.pid());
         most = most.max(processes.map(|pid| memory_mb(pid, "VmHWM:")).sum::<Result<_, _>>()?);
     }
     Ok(most)

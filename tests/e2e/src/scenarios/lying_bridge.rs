@@ -1,13 +1,17 @@
-//! An attacker with a bridge's credentials writes to `control.*`.
+//! Each owner's bridge has its own groups and ACLs. One owner then skips source records, writes false dead letters, and forges
+//! records on `control.*`, while only one honest bridge runs.
 //!
-//! **Checks**: a verifying consumer drops the forgeries and still gets every record once. The bridges log the
-//! forgeries and keep publishing.
+//! **Checks**: the liar cannot move the offsets of another owner. Every event is decided. A verifying consumer drops the
+//! forgeries and still gets every record once.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_ingest::kafka::{Connection, TopicPartition, scan};
+use cybermesh_ingest::kafka::{Committed, Connection, Sender, TopicPartition, scan};
+use cybermesh_ingest::source::dead_letter;
+use cybermesh_proto::{Code, Refusal};
 use cybermesh_support::size;
 use rdkafka::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
@@ -16,7 +20,7 @@ use rustix::process::Signal;
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
 use crate::operator::get;
-use crate::producers::KafkaProducers;
+use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The attacked topics: the topic of proofs, and one topic of proven records.
@@ -25,6 +29,9 @@ const TOPICS: [&str; 2] = ["control.commits.v1", "control.events.v1"];
 const RECORDS: u64 = 300;
 /// The number of forged records in one attack.
 const FORGERIES: u64 = 50;
+/// The indexes of two owners.
+const HONEST: usize = 0;
+const LIAR: usize = 3;
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
@@ -33,8 +40,8 @@ pub struct Report {
     pub events: usize,
     /// Records that a consumer dropped.
     pub dropped: u64,
-    /// The number of suspicious records that each node logged.
-    pub logged: Vec<usize>,
+    /// The number of further copies of records.
+    pub repeated: u64,
     /// The delay that an open transaction caused for the consumer.
     pub waited: Duration,
 }
@@ -46,7 +53,27 @@ pub async fn run(plan: &Plan) -> Result<Report, TestError> {
 
 async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
+    cluster.stop_bridges()?;
+    for index in 0..cluster.n() {
+        let owner = cluster.name(index);
+        bridges::set_option(cluster, index, "--group", &owner);
+    }
+    cluster.start_bridges()?;
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+    producers.write(RECORDS)?;
+    producers.check_outcomes(cluster, &mut control).await?;
+    control
+        .until(cluster, "each group writes the records", |control| control.repeated >= 3 * control.read)
+        .await?;
+
+    // The liar comes first, and Kafka protects a group without members only by its ACLs.
+    cluster.stop_bridges()?;
+    producers.write(RECORDS)?;
+    producers.await_delivery(cluster).await?;
+    skip_records(cluster, connection.clone()).await?;
+    cluster.start_bridge(HONEST)?;
+
+    producers.foreign_records = true;
     cluster.expects_forgeries = true;
     control.dropped = Some(0);
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
@@ -61,11 +88,43 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let waited = started.elapsed();
     drop(open);
     producers.check_outcomes(cluster, &mut control).await?;
-    let logged: Vec<_> =
-        (0..cluster.n()).map(|index| cluster.count_log_lines(index, "suspicious_record")).collect();
-    ensure(logged.iter().all(|lines| *lines > 0), || format!("not every node logged a forgery: {logged:?}"))?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;
-    Ok(Report { events: control.events.len(), dropped: control.dropped.unwrap_or_default(), logged, waited })
+    Ok(Report {
+        events: control.events.len(),
+        dropped: control.dropped.unwrap_or_default(),
+        repeated: control.repeated,
+        waited,
+    })
+}
+
+/// Writes a false dead letter for each source record, and commits the ends in every group that lets the liar do so.
+async fn skip_records(cluster: &mut TestCluster, mut liar: Connection) -> Result<(), TestError> {
+    let refusal = Refusal::new(Code::EventUnsigned, "false dead letter");
+    let dlq = TopicPartition { topic: format!("{TOPIC}.dlq"), partition: 0 };
+    let mut letters = Vec::new();
+    let mut ends = BTreeMap::new();
+    scan(&liar, &[TOPIC.to_owned()], |tp, record| {
+        letters.push((dlq.clone(), dead_letter(TOPIC, tp.partition, &record, &refusal)));
+        ends.insert(tp.clone(), Committed { offset: record.offset + 1, ..Committed::default() });
+    })
+    .map_err(std::io::Error::other)?;
+
+    liar.properties.insert("sasl.username".into(), cluster.name(LIAR));
+    Sender::new(&liar).and_then(|sender| sender.write(&letters)).map_err(std::io::Error::other)?;
+    let own = bridges::group(cluster, &cluster.name(LIAR), "in");
+    for (tp, end) in &ends {
+        cluster
+            .until("the liar skips the records", async |_| broker::commit(&liar, &own, tp, end).is_ok())
+            .await?;
+    }
+
+    for (direction, topic) in [("in", TOPIC), ("out", TOPICS[0])] {
+        let group = bridges::group(cluster, &cluster.name(HONEST), direction);
+        let tp = TopicPartition { topic: topic.to_owned(), partition: 0 };
+        let committed = broker::commit(&liar, &group, &tp, &Committed::default());
+        ensure(committed.is_err(), || format!("the liar has moved an offset of {group}"))?;
+    }
+    Ok(())
 }
 
 /// Writes replayed, altered and misrouted records, and garbage.
@@ -96,7 +155,7 @@ async fn write_premature(
     producers: &mut KafkaProducers,
 ) -> Result<(), TestError> {
     // Paused bridges submit nothing, so the events go through the API.
-    (0..cluster.n()).try_for_each(|index| bridges::signal(cluster, index, Signal::STOP))?;
+    bridges::signal_all(cluster, Signal::STOP)?;
     producers.submit(cluster, FORGERIES).await?;
     let events = producers.events.len();
     let node = cluster.local.nodes.first().map(|node| node.plan.http);
@@ -111,7 +170,7 @@ async fn write_premature(
     let early =
         received.split_off(received.len().saturating_sub(usize::try_from(FORGERIES).unwrap_or_default()));
     broker::write(connection, early.into_iter().rev().collect())?;
-    (0..cluster.n()).try_for_each(|index| bridges::signal(cluster, index, Signal::CONT))
+    bridges::signal_all(cluster, Signal::CONT)
 }
 
 /// Parses a record from the node's HTTP stream.

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::fs::{self, File};
 
 use cybermesh::produce::Producer;
-use cybermesh_client::{HeightSource, Source as _, read_row};
+use cybermesh_client::{Detail, HeightSource, Source as _, read_row};
 use cybermesh_model::rows::{Held, PendingRule, Space, keys};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::Demand;
@@ -283,8 +283,7 @@ impl Site<'_> {
     /// Returns the verified records of `control.policy.v1` up to a height, as JSON.
     async fn real_rules(&self, last: u64) -> Result<Vec<Value>, TestError> {
         let local = &self.cluster.local;
-        let mut source =
-            HeightSource::new("test", local.channels.clone(), local.endpoints().nodes, local.chain, false);
+        let mut source = HeightSource::new("test", &local.to_cluster(), Detail::Records);
         let (mut next, mut rules) = (Height::new(1), Vec::new());
         while next.get() <= last {
             for height in source.read(next).await.map_err(violation)? {

@@ -13,7 +13,7 @@ use cybermesh::produce::Producer;
 use cybermesh_api::{pb, status};
 use cybermesh_client::Client;
 use cybermesh_ingest::kafka::Sender;
-use cybermesh_ingest::source::{Record, bundle_meta, parse_dead_letter};
+use cybermesh_ingest::source::{Record, decode_bundle, parse_dead_letter};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::{Code, ItemId};
 use tokio::task::JoinSet;
@@ -134,7 +134,7 @@ async fn run_phases(
         } else {
             let index = cluster.least_killed();
             cluster.kill(index)?;
-            // The node stays down for longer than the takeover delay.
+            // The node stays down for longer than a bridge waits for it.
             flood_until(cluster, Instant::now() + Duration::from_secs(3)).await?;
             cluster.start_node(index)?;
         }
@@ -214,7 +214,7 @@ impl Traffic {
         self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
         let is_written = self.writer.delivery_reports().iter().all(|(_, written)| written.is_ok());
         ensure(is_written, || "the broker refused a record".into())?;
-        Ok(bundle_meta(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id)
+        Ok(decode_bundle(&record).map_err(|refusal| TestError::Violation(refusal.to_string()))?.id())
     }
 
     /// Waits for the fate of every record, ends the quota, and retries the dead letters. Returns the number of events that
@@ -247,5 +247,5 @@ impl Traffic {
 fn over_quota(control: &ControlObserver) -> BTreeSet<ItemId> {
     let letters = control.dead_letters.iter().cloned().filter_map(parse_dead_letter);
     let letters = letters.filter(|letter| letter.code == Code::QuotaExceeded.name());
-    letters.filter_map(|letter| Some(bundle_meta(&letter.record).ok()?.id)).collect()
+    letters.filter_map(|letter| Some(decode_bundle(&letter.record).ok()?.id())).collect()
 }

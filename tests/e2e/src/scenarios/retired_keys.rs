@@ -3,7 +3,7 @@
 //! The attacker writes commits records with valid certificates of epoch 0. Then the attacker restarts the retired
 //! nodes from backups, so that they decide a second history of that epoch, at addresses that the successors know.
 //!
-//! **Checks**: running and restarted nodes refuse each forged record for the right reason. The nodes keep their
+//! **Checks**: a running and a new consumer refuse each forged record for the right reason. The nodes keep their
 //! history and go on deciding, and a verifying consumer gets each event once.
 
 use std::fs;
@@ -22,6 +22,7 @@ use tokio::process::{Child, Command};
 
 use super::disk_faults::copy_folder;
 use crate::bridges::await_bus;
+use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::producers::KafkaProducers;
 use crate::stolen_key::sign_by_quorum;
@@ -52,21 +53,22 @@ async fn scenario(cluster: &mut TestCluster) -> Result<u64, TestError> {
     let founders = Founders::back_up(cluster).await?;
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     cluster.replace_validators("second").await?;
-    await_bus(cluster, 0).await?;
+    await_bus(cluster).await?;
     cluster.retire(founders.homes.len())?;
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
-    await_bus(cluster, 0).await?;
+    await_bus(cluster).await?;
     let end = newest::<EpochChange>(&connection, "control.epochs.v1")?.decision;
     let before = cluster.check_agreement().await?;
 
     let forgeries = founders.write_forgeries(&connection, &end, 0)?;
-    await_refusals(cluster, &forgeries).await?;
+    await_refusals(cluster, &mut control, &forgeries).await?;
     // A restarted node has only its stores to tell it where the epoch ended.
     cluster.kill_all()?;
     let forgeries = founders.write_forgeries(&connection, &end, 1)?;
     let (_processes, fork_height) = founders.fork(cluster, &end).await?;
     cluster.start_all()?;
-    await_refusals(cluster, &forgeries).await?;
+    let mut newcomer = ControlObserver::new(&connection, &cluster.local)?;
+    await_refusals(cluster, &mut newcomer, &forgeries).await?;
 
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     producers.check_outcomes(cluster, &mut control).await?;
@@ -172,19 +174,19 @@ impl Founders {
     }
 }
 
-/// Waits until each node has logged the refusal of each forgery.
-async fn await_refusals(cluster: &mut TestCluster, forgeries: &[(u64, Code)]) -> Result<(), TestError> {
-    for (offset, code) in forgeries {
-        let parts = [COMMITS.to_owned(), format!("\"offset\":{offset},"), format!("{code:?}")];
-        let is_refused = async |cluster: &TestCluster| {
-            (0..cluster.n()).all(|index| {
-                let lines = cluster.log_lines(index, "suspicious_record");
-                lines.iter().any(|line| parts.iter().all(|part| line.contains(part)))
-            })
-        };
-        cluster.until(&format!("all nodes refuse offset {offset} with {}", code.name()), is_refused).await?;
-    }
-    Ok(())
+/// Waits until a consumer has refused each forgery with its code.
+async fn await_refusals(
+    cluster: &mut TestCluster,
+    control: &mut ControlObserver,
+    forgeries: &[(u64, Code)],
+) -> Result<(), TestError> {
+    control.dropped.get_or_insert(0);
+    let what = format!("the consumer refuses the offsets {forgeries:?}");
+    control
+        .until(cluster, &what, |control| {
+            forgeries.iter().all(|forgery| control.refused_commits.contains(forgery))
+        })
+        .await
 }
 
 /// Returns the offsets and values of a topic with one partition.

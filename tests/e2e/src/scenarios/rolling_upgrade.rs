@@ -149,11 +149,13 @@ impl Scene<'_> {
         self.control.await_next_event(self.cluster).await
     }
 
-    /// Runs the commands on the first `nodes` nodes, one after another.
+    /// Runs the commands on the first `nodes` nodes, one after another, and restarts their bridges.
     async fn roll(&mut self, nodes: usize, commands: &str, release: &Release) -> Result<(), TestError> {
         for index in 0..nodes {
             self.producers.write(EVENTS_PER_STEP)?;
+            self.cluster.local.bridges[index].stop()?;
             runbook::follow(self.cluster, index, commands, release).await?;
+            self.cluster.start_bridge(index)?;
             self.cluster.ready().await?;
             let max = self.cluster.status(index).await.map(|status| status.protocol_max);
             ensure(max == Some(release.protocol_max), || format!("the new program supports up to {max:?}"))?;

@@ -1,78 +1,113 @@
-//! Kills, freezes and cuts off the writing bridge under a steady load.
+//! Stops, kills, freezes and cuts off the writing bridge, which also holds a partition of each source topic.
 //!
-//! **Checks**: without faults, at most 0.1 % of the records are repeats. Records go on within 2 s after each fault, and
-//! a consumer sees no gap, also when the frozen bridge resumes. The node of a killed bridge starts a new one.
+//! **Checks**: without faults, at most 0.1 % of the records are repeats. New events on all partitions have their records within
+//! 5 s after a stop, and within 15 s after any other fault. A consumer sees no gap, also when the bridge resumes.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cybermesh_proto::Height;
 use rustix::process::Signal;
 
 use crate::broker_proxy::BrokerProxy;
-use crate::control::ControlObserver;
 use crate::figures::{self, Figure};
-use crate::load::Load;
-use crate::operator::largest;
+use crate::node_proxy::NodeProxy;
+use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, bridges};
 
-/// The load in events per second. The events come by gRPC, so that the inbound takeover adds no delay.
-const RATE: u64 = 100;
-const IN_FLIGHT: usize = 200;
-/// The number of events before each fault. They take longer than the metrics need to show the writer.
-const BETWEEN_FAULTS: usize = 500;
-const TAKEOVER_MS_MAX: u32 = 2000;
+/// The source topics have three partitions, so a fourth bridge would hold none.
+const BRIDGES: usize = 3;
+/// The number of events in one step, enough for a record of each producer.
+const EVENTS: u64 = 100;
 const REPEATS_PERCENT_MAX: f64 = 0.1;
+/// Each fault with the limit of its takeover, in ms.
+const FAULTS: [(Fault, u32); 5] = [
+    (Fault::Stopped, 5000),
+    (Fault::Killed, 15_000),
+    (Fault::Frozen, 15_000),
+    (Fault::CutFromBroker, 15_000),
+    (Fault::CutFromNodes, 15_000),
+];
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
+    Stopped,
     Killed,
     Frozen,
-    CutOff,
+    CutFromBroker,
+    CutFromNodes,
 }
 
 /// Counts the repeats among the records of `events` events, and then causes each fault `rounds` times.
-pub async fn run(plan: &Plan, events: usize, rounds: u64, slack: u32) -> Result<(), TestError> {
+pub async fn run(plan: &Plan, events: u64, rounds: u64, slack: u32) -> Result<(), TestError> {
     TestCluster::run(plan, async |cluster| figures::check(measure(cluster, events, rounds).await?, slack))
         .await
 }
 
-async fn measure(cluster: &mut TestCluster, events: usize, rounds: u64) -> Result<Vec<Figure>, TestError> {
-    let proxies = BrokerProxy::for_each_node(cluster).await?;
-    let mut control = ControlObserver::start(cluster).await?;
-    let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
-    control.await_events(cluster, BETWEEN_FAULTS).await?;
+async fn measure(cluster: &mut TestCluster, events: u64, rounds: u64) -> Result<Vec<Figure>, TestError> {
+    cluster.stop_bridges()?;
+    let to_broker = BrokerProxy::for_each_bridge(cluster)?;
+    let mut to_nodes = Vec::new();
+    let nodes = cluster.n();
+    for bridge in 0..BRIDGES {
+        to_nodes.push(NodeProxy::between(cluster, bridge..bridge + 1, 0..nodes).await?);
+        cluster.start_bridge(bridge)?;
+    }
+
+    let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+    await_balance(cluster).await?;
+    producers.write_and_wait(cluster, &mut control, EVENTS).await?;
     let before = control.counts();
-    control.await_events(cluster, events).await?;
+    producers.write_and_wait(cluster, &mut control, events).await?;
     let mut figures = vec![control.repeats_since(before, "without faults", REPEATS_PERCENT_MAX)];
 
-    for fault in [Fault::Killed, Fault::Frozen, Fault::CutOff] {
+    for (fault, limit_ms) in FAULTS {
         let mut longest = Duration::ZERO;
         for _ in 0..rounds {
-            let writer = bridges::await_writer(cluster).await?;
-            let proxy = proxies.get(writer).ok_or_else(|| std::io::Error::other("no such proxy"))?;
-            control.poll()?;
-            match fault {
-                Fault::Killed => bridges::signal(cluster, writer, Signal::KILL)?,
-                Fault::Frozen => bridges::signal(cluster, writer, Signal::STOP)?,
-                Fault::CutOff => proxy.is_cut.store(true, Ordering::Relaxed),
-            }
+            let writer = await_balance(cluster).await?;
+            producers.write(EVENTS)?;
+            control.await_next_event(cluster).await?;
+
             let started = Instant::now();
-            // The bridge cannot have written a height that no node had certified.
-            control.await_height_above(Height::new(
-                largest(cluster, "cybermesh_engine_certified_height").await?,
-            ))?;
+            match fault {
+                Fault::Stopped => cluster.local.bridges[writer].stop()?,
+                Fault::Killed => cluster.local.bridges[writer].kill()?,
+                Fault::Frozen => cluster.local.bridges[writer].signal(Signal::STOP)?,
+                Fault::CutFromBroker => to_broker[writer].is_cut.store(true, Ordering::Relaxed),
+                Fault::CutFromNodes => to_nodes[writer].is_cut.store(true, Ordering::Relaxed),
+            }
+            producers.write_and_wait(cluster, &mut control, EVENTS).await?;
             longest = longest.max(started.elapsed());
-            control.await_events(cluster, BETWEEN_FAULTS).await?;
-            proxy.is_cut.store(false, Ordering::Relaxed);
-            bridges::signal(cluster, writer, Signal::CONT)?;
-            bridges::await_up(cluster).await?;
-            control.await_events(cluster, BETWEEN_FAULTS).await?;
+
+            to_broker[writer].is_cut.store(false, Ordering::Relaxed);
+            to_nodes[writer].is_cut.store(false, Ordering::Relaxed);
+            cluster.local.bridges[writer].signal(Signal::CONT)?;
+            cluster.start_bridge(writer)?;
+            producers.write_and_wait(cluster, &mut control, EVENTS).await?;
         }
-        let name = format!("longest pause of the records, writer {fault:?}");
-        figures.push(Figure::ms(name, longest, TAKEOVER_MS_MAX));
+        figures.push(Figure::ms(
+            format!("longest takeover of both directions, bridge {fault:?}"),
+            longest,
+            limit_ms,
+        ));
     }
+
+    await_balance(cluster).await?;
+    producers.check_outcomes(cluster, &mut control).await?;
     println!("  {} records with {} repeats in the whole run", control.read, control.repeated);
-    cluster.check_invariants(&load.finish().await?).await?;
+    cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(figures)
+}
+
+/// Waits until each bridge holds one partition of each source topic, and returns the writer.
+async fn await_balance(cluster: &mut TestCluster) -> Result<usize, TestError> {
+    for index in 0..BRIDGES {
+        let has_share = async |cluster: &TestCluster| {
+            bridges::series(cluster, index, bridges::LAG).await.len() == bridges::SOURCES.len()
+        };
+        cluster.until("the bridges share the partitions", has_share).await?;
+    }
+    // A resumed writer counts as ready until it learns of its removal, so its end comes first.
+    bridges::await_writer(cluster).await?;
+    bridges::await_ready(cluster).await?;
+    bridges::await_writer(cluster).await
 }

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use crate::control::ControlObserver;
 use crate::error::ensure;
-use crate::figures;
 use crate::load::Load;
 use crate::throttle::{Throttle, cpu_time};
-use crate::{Plan, TestCluster, TestError, bridges, broker};
+use crate::{Plan, TestCluster, TestError, bridges, broker, figures};
 
 /// The load in events per second.
 const RATE: u64 = 200;
@@ -30,7 +29,7 @@ async fn scenario(cluster: &mut TestCluster, time: Duration) -> Result<(), TestE
     control.await_events(cluster, EVENTS).await?;
 
     let nodes = cluster.local.nodes.iter().filter_map(|node| node.pid());
-    let mut pids: Vec<_> = nodes.flat_map(|node| [vec![node], bridges::children(node)].concat()).collect();
+    let mut pids: Vec<_> = nodes.chain(bridges::pids(cluster)).collect();
     pids.push(broker::pid()?);
     let used_before = pids.iter().map(|pid| cpu_time(*pid)).collect::<Result<Vec<_>, _>>()?;
     let started = Instant::now();
@@ -39,8 +38,15 @@ async fn scenario(cluster: &mut TestCluster, time: Duration) -> Result<(), TestE
     for (pid, before) in pids.into_iter().zip(used_before) {
         shares.push((pid, SHARE * (cpu_time(pid)? - before).div_duration_f64(started.elapsed())));
     }
+    // The group may make any bridge the writer.
+    let of_bridges = Vec::from_iter(bridges::pids(cluster));
+    let is_bridge = |pid: &u32| of_bridges.contains(pid);
+    let highest =
+        shares.iter().filter(|(pid, _)| is_bridge(pid)).map(|(_, share)| *share).fold(0.0, f64::max);
+    shares.iter_mut().filter(|(pid, _)| is_bridge(pid)).for_each(|(_, share)| *share = highest);
+
     let percents: Vec<_> = shares.iter().map(|(_, share)| 100.0 * share).collect();
-    println!("  each node, its bridge, and the broker get {percents:.1?} % of a core");
+    println!("  the nodes, the bridges and the broker get {percents:.1?} % of a core");
 
     let before = control.counts();
     let events_before = control.events.len();
@@ -55,7 +61,7 @@ async fn scenario(cluster: &mut TestCluster, time: Duration) -> Result<(), TestE
     ensure(events > 0, || "the throttled cluster published nothing".into())?;
     // Copies that are still on their way count, too.
     let sent = load.finish().await?;
-    bridges::await_bus(cluster, 0).await?;
+    bridges::await_bus(cluster).await?;
     control.poll()?;
     cluster.check_invariants(&sent).await?;
     figures::check([control.repeats_since(before, "with throttled processes", REPEATS_PERCENT_MAX)], 1)

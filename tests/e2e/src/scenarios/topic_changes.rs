@@ -1,13 +1,10 @@
 //! Changes the source topic of a cluster: adds partitions, deletes the group offsets, expires unread records,
 //! and recreates the topic three times. The bridges are paused for the last two, so that their clients miss the deletion.
 //!
-//! **Checks**: every readable event gets exactly one outcome. Each node enters the expired records into its
-//! audit log.
+//! **Checks**: every readable event gets exactly one outcome. The bridges count each reset of an offset.
 
 use cybermesh_ingest::kafka::{Connection, Reader, TopicPartition};
-use cybermesh_server::home::AUDIT;
-use cybermesh_support::Wait;
-use cybermesh_support::size;
+use cybermesh_support::{Wait, size};
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
@@ -19,8 +16,7 @@ use crate::error::ensure;
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, bridges, broker};
 
-/// The number of blocks after which every node has stored the positions of its bridge.
-const BLOCKS: u64 = 3;
+const RESETS: &str = "cybermesh_bridge_resets_total";
 /// The increased partition count.
 const PARTITIONS: usize = 5;
 
@@ -50,26 +46,21 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.reconnect(&connection)?;
     producers.write(records)?;
     producers.check_outcomes(cluster, &mut control).await?;
-    bridges::await_bus(cluster, producers.records).await?;
-    let goal = cluster.height().await + BLOCKS;
-    cluster
-        .until("positions are on disk", async |cluster| cluster.all(|status| status.certified >= goal).await)
-        .await?;
 
-    cluster.kill_all()?;
-    let groups: Vec<_> = (0..cluster.n()).map(|index| format!("cybermesh-{}", cluster.name(index))).collect();
-    topic.delete_groups(&groups).await?;
-    // A node can detect a gap only in a partition for which it has a position.
+    cluster.stop_bridges()?;
+    delete_group(cluster, &topic.admin, "in").await?;
+    cluster.start_bridges()?;
+    bridges::await_resets(cluster, "no_offset", 1).await?;
+    bridges::await_bus(cluster).await?;
+    producers.check_outcomes(cluster, &mut control).await?;
+
+    cluster.stop_bridges()?;
     let partition_list = topic.used()?;
     broker::write(&connection, partition_list.iter().map(|tp| (tp.clone(), vec![7])).collect())?;
     topic.expire(&partition_list).await?;
-    cluster.start_all()?;
+    cluster.start_bridges()?;
     let gaps = partition_list.len();
-    cluster
-        .until("each node has the gaps in its audit log", async |cluster| {
-            (0..cluster.n()).all(|index| count_logged_gaps(cluster, index) >= gaps)
-        })
-        .await?;
+    bridges::await_resets(cluster, "expired", gaps as u64).await?;
     producers.write(records)?;
     producers.check_outcomes(cluster, &mut control).await?;
 
@@ -77,6 +68,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.reconnect(&connection)?;
     // The new log is longer than the old one, so offsets alone do not reveal the replacement.
     producers.write(5 * records)?;
+    bridges::await_resets(cluster, "recreated", 1).await?;
     producers.check_outcomes(cluster, &mut control).await?;
 
     producers.foreign_records = true;
@@ -102,20 +94,16 @@ async fn recreate_unnoticed(
     records: u64,
 ) -> Result<(), TestError> {
     let topic = Topic::new(connection)?;
-    (0..cluster.n()).try_for_each(|index| bridges::signal(cluster, index, Signal::STOP))?;
+    let resets = bridges::total(cluster, RESETS).await;
+    bridges::signal_all(cluster, Signal::STOP)?;
     // These records answer the fetches in flight, which would otherwise report the deletion.
     broker::write(connection, topic.used()?.into_iter().map(|tp| (tp, vec![7])).collect())?;
     topic.recreate().await?;
     producers.reconnect(connection)?;
     producers.write(records)?;
     producers.await_delivery(cluster).await?;
-    (0..cluster.n()).try_for_each(|index| bridges::signal(cluster, index, Signal::CONT))
-}
-
-/// Counts the source gaps in a node's audit log.
-fn count_logged_gaps(cluster: &TestCluster, index: usize) -> usize {
-    let log = std::fs::read_to_string(cluster.local.folder.join(cluster.name(index)).join(AUDIT));
-    log.unwrap_or_default().lines().filter(|line| line.contains("expired unread")).count()
+    bridges::signal_all(cluster, Signal::CONT)?;
+    bridges::await_total(cluster, RESETS, resets + 1).await
 }
 
 /// Administrative access to the source topic.
@@ -138,6 +126,19 @@ pub(crate) fn admin(connection: &Connection) -> Result<Admin, TestError> {
 pub(crate) async fn add_partitions(admin: &Admin, topic: &str, partitions: usize) -> Result<(), TestError> {
     let more = NewPartitions::new(topic, partitions);
     check_results(admin.create_partitions(&[more], &AdminOptions::new()).await)
+}
+
+/// Deletes the bridges' group of one direction with its offsets, as soon as the group has no members.
+pub(super) async fn delete_group(
+    cluster: &mut TestCluster,
+    admin: &Admin,
+    direction: &str,
+) -> Result<(), TestError> {
+    let group = bridges::group(cluster, bridges::SHARED_GROUP, direction);
+    let is_deleted = async |_: &TestCluster| {
+        check_results(admin.delete_groups(&[&group], &AdminOptions::new()).await).is_ok()
+    };
+    cluster.until("the group is deleted", is_deleted).await
 }
 
 impl Topic {
@@ -169,12 +170,6 @@ impl Topic {
         self.await_partitions(PARTITIONS).await
     }
 
-    /// Deletes consumer groups with their offsets.
-    async fn delete_groups(&self, groups: &[String]) -> Result<(), TestError> {
-        let groups: Vec<_> = groups.iter().map(String::as_str).collect();
-        check_results(self.admin.delete_groups(&groups, &AdminOptions::new()).await)
-    }
-
     /// Deletes all records in these partitions.
     async fn expire(&self, partition_list: &[TopicPartition]) -> Result<(), TestError> {
         let mut list = TopicPartitionList::new();
@@ -193,7 +188,8 @@ impl Topic {
         check_results(self.admin.delete_topics(&[TOPIC], &AdminOptions::new()).await)?;
         self.await_partitions(0).await?;
         let partitions = i32::try_from(PARTITIONS).unwrap_or(i32::MAX);
-        let new = NewTopic::new(TOPIC, partitions, TopicReplication::Fixed(1));
+        let new = NewTopic::new(TOPIC, partitions, TopicReplication::Fixed(1))
+            .set("compression.type", "uncompressed");
         check_results(self.admin.create_topics(&[new], &AdminOptions::new()).await)?;
         self.await_partitions(PARTITIONS).await
     }

@@ -1,23 +1,19 @@
-//! Gives one node a wrong Kafka password.
+//! Gives one bridge a wrong Kafka password.
 //!
-//! **Checks**: the node logs the cause and still takes part in consensus. With the correct password the node
-//! reads from Kafka again, and no record is missing.
+//! **Checks**: the bridge logs the cause, and the other bridges do its work. With the correct password the bridge joins its
+//! groups again, and no record is missing.
 
-use std::path::PathBuf;
-
-use crate::cluster::PASSWORD_FILE;
+use crate::cluster::KAFKA_SETTINGS;
 use crate::error::ensure;
-use crate::load::Load;
-use crate::{Plan, TestCluster, TestError};
+use crate::producers::KafkaProducers;
+use crate::{Plan, TestCluster, TestError, bridges};
 
-/// The maximum number of events in flight for each session.
-const IN_FLIGHT: usize = 50;
 /// The number of events in each phase.
 const EVENTS: u64 = 500;
 /// The expected log message.
 const REASON: &str = "cannot connect to any broker";
 
-/// Runs the scenario and returns the node's log line.
+/// Runs the scenario and returns the bridge's log line.
 pub async fn run(plan: &Plan) -> Result<String, TestError> {
     let secured = plan.brokers.as_ref().is_some_and(|brokers| !brokers.properties.is_empty());
     if !secured {
@@ -30,35 +26,24 @@ pub async fn run(plan: &Plan) -> Result<String, TestError> {
 }
 
 async fn scenario(cluster: &mut TestCluster) -> Result<String, TestError> {
-    let mut load = Load::start(cluster, IN_FLIGHT)?;
-    let index = cluster.least_killed();
-    let file: PathBuf =
-        cluster.local.nodes.get(index).map(|node| node.home.join(PASSWORD_FILE)).unwrap_or_default();
-    let right = std::fs::read(&file)?;
-    load.await_events(cluster, EVENTS).await?;
+    let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+    let index = bridges::await_writer(cluster).await?;
+    let file = cluster.local.bridges[index].home.join(KAFKA_SETTINGS);
+    let right = std::fs::read_to_string(&file)?;
 
-    cluster.kill(index)?;
-    std::fs::write(&file, "wrong")?;
-    cluster.start_node(index)?;
-    cluster.ready().await?;
-    load.await_events(cluster, EVENTS).await?;
-    cluster
-        .until("the node logs why it cannot connect", async |cluster| {
-            cluster.count_log_lines(index, REASON) > 0
-        })
-        .await?;
-    let line = cluster.log_lines(index, REASON).pop().unwrap_or_default();
+    cluster.local.bridges[index].stop()?;
+    std::fs::write(&file, right.replace("sasl.password=", "sasl.password=wrong"))?;
+    cluster.start_bridge(index)?;
+    producers.write_and_wait(cluster, &mut control, EVENTS).await?;
+    let line = bridges::await_log(cluster, REASON).await?;
     ensure(line.contains("uthentication"), || format!("the reason is not clear: {line}"))?;
 
-    cluster.kill(index)?;
+    cluster.local.bridges[index].stop()?;
     std::fs::write(&file, right)?;
-    let reads = cluster.count_log_lines(index, "\"inbound_started\"");
-    cluster.start_node(index)?;
-    cluster
-        .until("the node reads again", async |cluster| {
-            cluster.count_log_lines(index, "\"inbound_started\"") > reads
-        })
-        .await?;
-    cluster.check_invariants(&load.finish().await?).await?;
+    cluster.start_bridge(index)?;
+    bridges::await_ready(cluster).await?;
+    producers.write(EVENTS)?;
+    producers.check_outcomes(cluster, &mut control).await?;
+    cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(line)
 }

@@ -35,7 +35,6 @@ impl Node {
         let history = History {
             floors: self.disks.state.floors(),
             settled: header.anchor_height,
-            published: certified,
             now: header.time_us,
             cut: Cut::NONE,
             validators: self.process.committees.current().committee.set.n(),

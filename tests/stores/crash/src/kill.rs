@@ -20,8 +20,8 @@ const ROUNDS_PER_DIRECTORY: u64 = 20;
 /// The number of heights after which a child exits if no failpoint aborts it.
 const HEIGHTS: u64 = 40;
 
-/// A file size limit of 1.1 MiB, in the 512-byte blocks that POSIX `ulimit` counts.
-const FILE_BLOCKS_MAX: u64 = 2250;
+/// A file size limit of 2.1 MiB, in the 512-byte blocks that POSIX `ulimit` counts.
+const FILE_BLOCKS_MAX: u64 = 4300;
 
 /// The statistics of a series of kills.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -130,7 +130,7 @@ fn at_point(
 pub fn failed_write(seed: u64) -> Result<Acks, CrashError> {
     let installation = Installation::new(seed)?;
     // The child's memtables never fill, so the state store's write-ahead log reaches the limit first. The
-    // record's second slot just fits.
+    // record's file just fits.
     let run = format!("ulimit -f {FILE_BLOCKS_MAX}; trap '' XFSZ; exec \"$0\" full \"$1\" \"$2\"");
     let mut command = Command::new("sh");
     command

@@ -81,8 +81,7 @@ impl Endpoint {
     }
 
     fn dead_letters(&self) -> String {
-        let lines = self.task.refused.file.read().unwrap();
-        let ids = lines.iter().map(|line| serde_json::from_slice::<DeadLetter>(line).unwrap().id);
+        let ids = self.task.refused.file.read().unwrap().into_iter().map(|letter| letter.id);
         ids.collect::<Vec<_>>().join(" ")
     }
 }

@@ -94,7 +94,6 @@ fn operations() -> OpenApiRouter<Arc<AppState>> {
         .routes(routes!(audit::audit_lines))
         .routes(routes!(health::health))
         .routes(routes!(health::history))
-        .routes(routes!(health::kafka))
         .routes(routes!(jwks::public_keys))
         .routes(routes!(enrol::enrol))
         .layer(DefaultBodyLimit::max(BODY_MAX))

@@ -90,7 +90,7 @@ impl StreamQuery {
 }
 
 /// A stream of server-sent events. Each `id` is `<height>-<index>`. Each `data` is a `ProvenDecision`, or a `Record`
-/// with one more member: `record` has the same bytes as on Kafka, in base64.
+/// with one more member: `record` has the same bytes as on its topic, in base64.
 #[derive(ToSchema)]
 #[schema(value_type = String)]
 pub(super) struct EventStream(pub(super) Body);

@@ -42,7 +42,7 @@ pub struct AnsweringNode {
     pub key: Vec<u8>,
     /// The peers and their links.
     pub peers: PeerList,
-    /// The node's checks, its history and its view of Kafka.
+    /// The node's checks and its history.
     pub monitor: Monitor,
 }
 

@@ -5,14 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use super::checks::{Check, DEBUG_REPORT, DOCTOR, FREE_SPACE, SETTINGS, STATUS, Severity};
+use super::checks::{Check, DEBUG_REPORT, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
     DAY_MS, DOUBTED_KEYS, ENDING_READERS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING,
     QUOTA_USED, SILENT_AGENTS, Samples, WINDOW_MS,
 };
 
-const MISSING_RECORDS: &str = "cybermesh_storage_missing_records";
-const DEAD_LETTERS: &str = "cybermesh_bus_dead_letters";
 const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
 const DISK_RESERVE: &str = "cybermesh_disk_reserve_bytes";
 const STORED: &str = "cybermesh_storage_bytes";
@@ -28,8 +26,6 @@ enum Condition {
     Above(&'static str, f64),
     /// A gauge has reached a level.
     AtLeast(&'static str, f64),
-    /// A gauge is zero.
-    Zero(&'static str),
     /// A counter has grown by more than a limit within five minutes.
     Increase(&'static str, f64),
     /// The certified height equals the height of a minute ago.
@@ -52,7 +48,6 @@ impl Condition {
         match self {
             Self::Above(gauge, limit) => Some(above(now.value(gauge)?, limit)),
             Self::AtLeast(gauge, level) => now.value(gauge).map(|value| (value >= level, value)),
-            Self::Zero(gauge) => now.value(gauge).map(|value| (value == 0.0, value)),
             Self::Increase(counter, limit) => {
                 Some(above(now.increase(counter, samples.ago(WINDOW_MS))?, limit))
             }
@@ -255,85 +250,6 @@ const ALERTS: &[Alert] = &[
         command: DEBUG_REPORT,
     },
     Alert {
-        name: "TopicsUnusable",
-        check: "topics",
-        condition: Condition::Above("cybermesh_bus_topic_problems", 0.0),
-        for_s: 30,
-        severity: Severity::Failed,
-        seen: ["no problem is known", "topics would lose records and are not used; problems: {}"],
-        remedy: "make the change that the log line with event=topics names",
-        command: DEBUG_REPORT,
-    },
-    Alert {
-        name: "BridgeDown",
-        check: "bus",
-        condition: Condition::Zero("cybermesh_bus_bridge_up"),
-        for_s: 30,
-        severity: Severity::Failed,
-        seen: ["the bridge reports", "the bridge is down"],
-        remedy: "read the log lines of the bridge",
-        command: DOCTOR,
-    },
-    Alert {
-        name: "BridgeRestarts",
-        check: "bus",
-        condition: Condition::Increase("cybermesh_bus_bridge_exits_total", 5.0),
-        for_s: 0,
-        severity: Severity::Warning,
-        seen: ["the bridge runs steadily", "the bridge has ended {} times in five minutes"],
-        remedy: "read the log lines with event=bridge_ended, and check the brokers",
-        command: DOCTOR,
-    },
-    Alert {
-        name: "RecordsUnwritten",
-        check: "publishing",
-        condition: Condition::Above("cybermesh_bus_unpublished_seconds", 60.0),
-        for_s: 60,
-        severity: Severity::Warning,
-        seen: ["the oldest record has waited {} s for Kafka", "a decided record has waited {} s for Kafka"],
-        remedy: "check that Kafka is reachable and that the bridges may write",
-        command: DOCTOR,
-    },
-    Alert {
-        name: "RecordGap",
-        check: "gaps",
-        condition: Condition::Increase("cybermesh_bus_passed_records_total", 0.0),
-        for_s: 0,
-        severity: Severity::Failed,
-        seen: [
-            "the bridge passed no gap in five minutes",
-            "the bridge went on without records that Kafka lacks; records in five minutes: {}",
-        ],
-        remedy: "tell the owners of the consumers",
-        command: DEBUG_REPORT,
-    },
-    Alert {
-        name: "SourceExpired",
-        check: "sources",
-        condition: Condition::Increase("cybermesh_bus_source_gaps_total", 0.0),
-        for_s: 0,
-        severity: Severity::Failed,
-        seen: [
-            "no source record expired unread in five minutes",
-            "source records have expired unread; ranges in five minutes: {}",
-        ],
-        remedy: "ask the producers to send the events again",
-        command: DEBUG_REPORT,
-    },
-    Alert {
-        name: "SourceStalled",
-        check: "sources",
-        condition: Condition::Above("cybermesh_bus_source_stalled_seconds", 120.0),
-        for_s: 0,
-        severity: Severity::Warning,
-        seen: [
-            "no source partition is stalled",
-            "a source partition with waiting records has not advanced for {} s",
-        ],
-        remedy: "find the partition in /v1/kafka",
-        command: DOCTOR,
-    },
-    Alert {
         name: "EventsWaiting",
         check: "waiting events",
         condition: Condition::Above(OLDEST_WAITING, 60.0),
@@ -342,32 +258,6 @@ const ALERTS: &[Alert] = &[
         seen: ["the oldest event has waited {} s", "an admitted event has waited {} s for its outcome"],
         remedy: "check the load and the other nodes",
         command: STATUS,
-    },
-    Alert {
-        name: "RecordsMissing",
-        check: "records",
-        condition: Condition::Above(MISSING_RECORDS, 0.0),
-        for_s: 300,
-        severity: Severity::Failed,
-        seen: [
-            "the node has every record that waits for Kafka",
-            "the node has yet to fetch records that wait for Kafka; heights: at least {}",
-        ],
-        remedy: "keep all other nodes, also removed ones, and their data",
-        command: STATUS,
-    },
-    Alert {
-        name: "DeadLetters",
-        check: "dead letters",
-        condition: Condition::Increase(DEAD_LETTERS, 100.0),
-        for_s: 0,
-        severity: Severity::Warning,
-        seen: [
-            "the node wrote {} dead letters in five minutes",
-            "{} records became dead letters in five minutes",
-        ],
-        remedy: "find the cause by its code",
-        command: "cybermesh dlq stats",
     },
     Alert {
         name: "RulesLeftOut",
@@ -474,17 +364,12 @@ impl Alerts {
         let now_ms = samples.newest.at_ms;
         let began_ms = began_ms.unwrap_or(now_ms);
         self.0.insert(alert.name, began_ms);
-        let state = if now_ms.saturating_sub(began_ms) >= alert.for_s * 1000 {
-            alert.severity
-        } else if matches!(alert.condition, Condition::Above(MISSING_RECORDS, _)) {
-            // An operator asks `doctor` before deleting a node, so this warning cannot wait for the alert.
-            Severity::Warning
-        } else {
+        if now_ms.saturating_sub(began_ms) < alert.for_s * 1000 {
             return Some(Check::passed(alert.check, seen));
-        };
+        }
         let remedy =
             format!("{}; see docs/operating/runbooks.md#{}", alert.remedy, alert.name.to_lowercase());
-        Some(Check { state, ..Check::warning(alert.check, seen, &remedy, alert.command) })
+        Some(Check { state: alert.severity, ..Check::warning(alert.check, seen, &remedy, alert.command) })
     }
 }
 

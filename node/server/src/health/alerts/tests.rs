@@ -14,11 +14,6 @@ fn expression(condition: Condition) -> (String, bool) {
     let for_each_node = match condition {
         Condition::Above(gauge, limit) => format!("{gauge} > {limit}"),
         Condition::AtLeast(gauge, level) => format!("{gauge} >= {level}"),
-        Condition::Zero(gauge) => format!("{gauge} == 0"),
-        // Each node writes only a part of the dead letters.
-        Condition::Increase(DEAD_LETTERS, limit) => {
-            return (format!("sum(increase({DEAD_LETTERS}{window})) > {limit}"), false);
-        }
         Condition::Increase(counter, limit) => format!("increase({counter}{window}) > {limit}"),
         Condition::Stalled => {
             return (format!("max({HEIGHT}) - max({HEIGHT} offset 1m) == 0 or absent({HEIGHT})"), false);
@@ -74,7 +69,7 @@ fn rules_of_prometheus_are_current() {
 #[test]
 fn console_knows_every_command_of_a_check() {
     let known = include_str!("../../../../console/commands.js");
-    let others = [CERTIFICATE_HELP, DEBUG_REPORT, DOCTOR, FILE_LIMIT, FREE_SPACE, PEERS, SETTINGS, STATUS];
+    let others = [CERTIFICATE_HELP, DEBUG_REPORT, FILE_LIMIT, FREE_SPACE, PEERS, SETTINGS, STATUS];
     for command in ALERTS.iter().map(|alert| alert.command).chain(others) {
         assert!(known.contains(&format!("  '{command}',\n")), "commands.js lacks {command}");
     }
@@ -115,22 +110,8 @@ fn alarm_before_the_first_sample_fails_for_five_minutes() {
 
 #[test]
 fn break_in_a_condition_restarts_its_duration() {
-    let age = |second| values(&[("cybermesh_bus_unpublished_seconds", if second == 50 { 60 } else { 61 })]);
-    assert_eq!(changes("publishing", 300, age), [(120, Severity::Warning)]);
-}
-
-#[test]
-fn bridge_that_stays_down_fails_after_30_s_and_a_node_without_one_never() {
-    let up = |second: u64| values(&[("cybermesh_bus_bridge_up", u64::from(!(100..200).contains(&second)))]);
-    assert_eq!(changes("bus", 300, up), [(130, Severity::Failed), (200, Severity::Ok)]);
-    assert!(changes("bus", 300, |_| Sample::default()).is_empty());
-}
-
-#[test]
-fn missing_records_warn_at_once_and_fail_after_five_minutes() {
-    let missing = |second: u64| values(&[(MISSING_RECORDS, u64::from(second < 400))]);
-    let expected = [(0, Severity::Warning), (300, Severity::Failed), (400, Severity::Ok)];
-    assert_eq!(changes("records", 500, missing), expected);
+    let age = |second| values(&[(OLDEST_WAITING, if second == 50 { 60 } else { 61 })]);
+    assert_eq!(changes("waiting events", 300, age), [(120, Severity::Warning)]);
 }
 
 #[test]

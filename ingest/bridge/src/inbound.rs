@@ -1,0 +1,347 @@
+//! Hands the bundles of `ai.*` to the nodes.
+//!
+//! | answer | the record |
+//! |---|---|
+//! | all its events have used their numbers | is done |
+//! | a number is older than the marks | is done, counted and logged |
+//! | the cluster is busy, or the producer's share is full | is tried again, while later records go on |
+//! | a conflict, a closed number, or any other refusal | is done once its dead letter is stored |
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cybermesh_client::{Backoff, Delivery, Number, PATIENCE};
+use cybermesh_ingest::kafka::{Connection, KafkaError, Reader, Sender, TopicPartition};
+use cybermesh_ingest::source::{Record, dead_letter, decode_bundle, shortened};
+use cybermesh_model::chain::SOURCES;
+use cybermesh_proto::event::Bundle;
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::Failure;
+use cybermesh_service::process::blocking;
+use futures::StreamExt;
+use futures::future::LocalBoxFuture;
+use futures::stream::FuturesUnordered;
+use tokio::sync::watch;
+
+use crate::backlog::{Backlog, Place};
+use crate::context::{Bridge, Interruption, pause};
+use crate::member::{Event, Member, Progress};
+use crate::metrics::Direction;
+
+/// The bridge measures its lag, and logs old events, every 2 s. It tries a failed dead letter again as often.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// One write has at most 1,024 dead letters, which fit into the queue of the Kafka client.
+const LETTERS_MAX: usize = 1024;
+
+/// Reads as a member of the inbound group.
+pub(crate) async fn run(bridge: &Bridge<'_>) -> Result<Infallible, Interruption> {
+    let ends = Arc::new(Reader::new(&bridge.settings.connection, &bridge.group(Direction::In), false)?);
+    let mut member = Member::join(bridge, Direction::In, &SOURCES)?;
+    let mut work = Assignment::new(bridge, &ends, watch::Sender::default());
+
+    loop {
+        tokio::select! {
+            event = member.next() => match event? {
+                Event::Assigned(progress) => work = Assignment::new(bridge, &ends, progress.unwrap_or_default()),
+                Event::Record(tp, record) => work.on_record(tp, record),
+                Event::Reached(places) => places.into_iter().for_each(|place| work.on_reached(&place)),
+            },
+            Some(step) = work.running.next() => work.on_step(step?),
+        }
+        work.submit();
+        work.write_letters();
+    }
+}
+
+/// A record on its way to the nodes.
+struct Job {
+    place: Place,
+    record: Record,
+    bundle: Arc<Bundle>,
+    backoff: Backoff,
+}
+
+impl Job {
+    /// Each event counts as 1, and so does each KiB.
+    fn weight(&self) -> usize {
+        self.bundle.events().len().max(self.bundle.received().len() / 1024)
+    }
+}
+
+/// A dead letter that is not stored yet.
+struct Letter {
+    place: Place,
+    code: Code,
+    record: Record,
+}
+
+impl Letter {
+    fn new(place: Place, record: &Record, refusal: &Refusal) -> Self {
+        Self {
+            record: dead_letter(&place.0.topic, place.0.partition, record, refusal),
+            code: refusal.code,
+            place,
+        }
+    }
+}
+
+/// The end of a wait.
+enum Step {
+    Answered { job: Job, delivery: Delivery, is_late: bool },
+    JobDue(Job),
+    Written(LetterWriter, Vec<(Letter, Result<(), KafkaError>)>),
+    LettersDue(Vec<Letter>),
+    Measured(BTreeMap<TopicPartition, u64>),
+}
+
+/// The work on one assignment of partitions. The next owner reads the open records again.
+struct Assignment<'a> {
+    bridge: &'a Bridge<'a>,
+    ends: &'a Arc<Reader>,
+    progress: watch::Sender<Progress>,
+    backlog: Backlog<Job>,
+    letters: Vec<Letter>,
+    /// The writer is away while it writes.
+    writer: Option<LetterWriter>,
+    /// The newest record with an old event that the log does not have yet.
+    old: Option<Place>,
+    running: FuturesUnordered<LocalBoxFuture<'a, Result<Step, Failure>>>,
+}
+
+impl<'a> Assignment<'a> {
+    fn new(bridge: &'a Bridge<'a>, ends: &'a Arc<Reader>, progress: watch::Sender<Progress>) -> Self {
+        let backlog =
+            Backlog::new(progress.borrow().places.iter().map(|(tp, place)| (tp.clone(), place.offset)));
+        let writer = Some(LetterWriter { connection: bridge.settings.connection.clone(), sender: None });
+        let running = FuturesUnordered::new();
+
+        let assignment =
+            Self { bridge, ends, progress, backlog, letters: Vec::new(), writer, old: None, running };
+        assignment.measure(Duration::ZERO);
+        assignment
+    }
+
+    fn on_record(&mut self, tp: TopicPartition, record: Record) {
+        let place = (tp, record.offset);
+        match producers_bundle(&record) {
+            Ok(bundle) => {
+                if self.backlog.open(&place, record.memory_size()) {
+                    self.queue(Job {
+                        place: place.clone(),
+                        record,
+                        bundle: Arc::new(bundle),
+                        backoff: Backoff::default(),
+                    });
+                }
+            }
+            Err(refusal) => {
+                let letter = Letter::new(place.clone(), &record, &refusal);
+                if self.backlog.open(&place, letter.record.memory_size()) {
+                    self.letters.push(letter);
+                }
+            }
+        }
+        self.publish(&place.0);
+    }
+
+    fn on_reached(&mut self, place: &Place) {
+        self.backlog.reach(place);
+        self.publish(&place.0);
+    }
+
+    fn on_step(&mut self, step: Step) {
+        match step {
+            Step::Answered { job, delivery, is_late } => {
+                self.backlog.answered(job.weight(), is_late);
+                self.on_delivery(job, delivery);
+            }
+            Step::JobDue(job) => self.queue(job),
+            Step::Written(writer, results) => {
+                self.writer = Some(writer);
+                self.on_written(results);
+            }
+            Step::LettersDue(letters) => self.letters.extend(letters),
+            Step::Measured(ends) => {
+                self.report(&ends);
+                self.measure(INTERVAL);
+            }
+        }
+    }
+
+    fn on_delivery(&mut self, mut job: Job, delivery: Delivery) {
+        match delivery {
+            Delivery::Used(numbers) => self.on_used(job, &numbers),
+            Delivery::Refused(refusal) => self.letters.push(Letter::new(job.place, &job.record, &refusal)),
+            Delivery::Busy => self.running.push(Box::pin(async move {
+                job.backoff.wait().await;
+                Ok(Step::JobDue(job))
+            })),
+        }
+    }
+
+    fn on_used(&mut self, job: Job, numbers: &[Number]) {
+        let mut conflict = None;
+        for (signed, number) in job.bundle.events().iter().zip(numbers) {
+            match number {
+                Number::Own { .. } => self.bridge.metrics.events.inc(),
+                Number::Old => {
+                    self.bridge.metrics.old_events.inc();
+                    self.old = Some(job.place.clone());
+                }
+                Number::Taken | Number::Unused => conflict = conflict.or(Some(signed.event())),
+            }
+        }
+
+        let Some(event) = conflict else { return self.finish(&job.place) };
+        let note = format!(
+            "another event has used seq {} of stream {}; sign this event again with an unused seq",
+            event.seq, event.stream
+        );
+        self.letters.push(Letter::new(job.place, &job.record, &Refusal::new(Code::EventSeqUsed, note)));
+    }
+
+    fn on_written(&mut self, results: Vec<(Letter, Result<(), KafkaError>)>) {
+        let mut failed = Vec::new();
+        for (letter, result) in results {
+            let topic = letter.place.0.topic.as_str();
+            if let Err(error) = result {
+                if failed.is_empty() {
+                    let remedy =
+                        format!("check that {topic}.dlq exists, and that this bridge may write to it");
+                    tracing::error!(event = "dead_letter_failed", %error, remedy);
+                }
+                failed.push(letter);
+            } else {
+                self.bridge.metrics.dead_letters.with_label_values(&[topic, letter.code.name()]).inc();
+                self.finish(&letter.place);
+            }
+        }
+
+        if !failed.is_empty() {
+            self.running.push(Box::pin(async move {
+                pause(INTERVAL).await;
+                Ok(Step::LettersDue(failed))
+            }));
+        }
+    }
+
+    fn queue(&mut self, job: Job) {
+        let weight = job.weight();
+        self.backlog.queue(&job.place.clone(), job, weight);
+    }
+
+    fn submit(&mut self) {
+        let nodes = &self.bridge.nodes;
+        while let Some(job) = self.backlog.take() {
+            self.running.push(Box::pin(async move {
+                let began = Instant::now();
+                let delivery = nodes.deliver(&job.bundle).await;
+                Ok(Step::Answered { job, delivery, is_late: began.elapsed() > PATIENCE })
+            }));
+        }
+    }
+
+    fn write_letters(&mut self) {
+        if let Some(writer) = self.writer.take_if(|_| !self.letters.is_empty()) {
+            let letters = self.letters.drain(..self.letters.len().min(LETTERS_MAX)).collect();
+            self.running.push(Box::pin(blocking(move || writer.write(letters))));
+        }
+    }
+
+    fn finish(&mut self, place: &Place) {
+        self.backlog.finish(place);
+        self.publish(&place.0);
+    }
+
+    fn publish(&self, tp: &TopicPartition) {
+        self.progress.send_modify(|Progress { places, paused }| {
+            if let Some((place, offset)) = places.get_mut(tp).zip(self.backlog.offset(tp)) {
+                place.offset = offset;
+            }
+            if self.backlog.is_full(tp) {
+                paused.insert(tp.clone());
+            } else {
+                paused.remove(tp);
+            }
+        });
+    }
+
+    fn measure(&self, after: Duration) {
+        let ends = Arc::clone(self.ends);
+        let partitions = Vec::from_iter(self.progress.borrow().places.keys().cloned());
+        self.running.push(Box::pin(async move {
+            pause(after).await;
+            blocking(move || Step::Measured(ends.ends(partitions))).await
+        }));
+    }
+
+    fn report(&mut self, ends: &BTreeMap<TopicPartition, u64>) {
+        let metrics = self.bridge.metrics;
+        for (tp, end) in ends {
+            let Some(offset) = self.backlog.offset(tp) else { continue };
+            let labels = [&tp.topic, &tp.partition.to_string()];
+            metrics.offset.with_label_values(&labels).set(offset.cast_signed());
+            metrics.lag.with_label_values(&labels).set(end.saturating_sub(offset).cast_signed());
+        }
+
+        if let Some((tp, offset)) = self.old.take() {
+            let note =
+                "these numbers were used too long ago to compare, so the bridge takes the events as repeats";
+            tracing::warn!(event = "old_events", total = metrics.old_events.get(), partition = %tp, offset, note);
+        }
+    }
+}
+
+/// Decodes a record's bundle. The events of agents use no number, so nothing could prove them.
+fn producers_bundle(record: &Record) -> Result<Bundle, Refusal> {
+    let bundle = decode_bundle(record)?;
+    if bundle.events().iter().any(|signed| Role::of_event(&signed.event().r#type) != Role::Producer) {
+        return Err(Refusal::new(
+            Code::AuthzDenyType,
+            "an agent sends its events to a node, and not to Kafka",
+        ));
+    }
+    Ok(bundle)
+}
+
+/// Writes dead letters. The writer connects when it is first used, and again after an error.
+struct LetterWriter {
+    connection: Connection,
+    sender: Option<Sender>,
+}
+
+impl LetterWriter {
+    fn write(mut self, letters: Vec<Letter>) -> Step {
+        let results = match self.sender.take().map_or_else(|| Sender::connect(&self.connection), Ok) {
+            Ok(sender) => deliver(self.sender.insert(sender), &letters),
+            Err(error) => vec![Err(error); letters.len()],
+        };
+
+        if results.iter().any(Result::is_err) {
+            self.sender = None;
+        }
+        Step::Written(self, letters.into_iter().zip(results).collect())
+    }
+}
+
+/// A topic may have a lower limit than its source, and refuses a whole batch. Such letters go alone, and then truncated.
+fn deliver(sender: &Sender, letters: &[Letter]) -> Vec<Result<(), KafkaError>> {
+    let addressed = |letter: &Letter| (format!("{}.dlq", letter.place.0.topic), letter.record.clone());
+    let records = Vec::from_iter(letters.iter().map(addressed));
+    let mut results = sender.deliver(&records);
+
+    for ((topic, record), result) in records.iter().zip(&mut results) {
+        for form in [std::convert::identity, shortened] {
+            if result.as_ref().is_err_and(KafkaError::refuses_record) {
+                *result = sender.deliver(&[(topic.clone(), form(record.clone()))]).into_iter().collect();
+            }
+        }
+    }
+    results
+}
+
+#[cfg(test)]
+mod tests;

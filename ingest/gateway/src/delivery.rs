@@ -1,0 +1,219 @@
+//! Takes the records of a file, the journal, a Redis stream or a Kafka partition to the chain, with several batches in flight.
+//!
+//! ```text
+//!   read ─▶ map and number ─▶ store the numbers ─▶ settle ─▶ store the dead letters ─▶ store the position
+//! ```
+//!
+//! A position passes a record only when each of its events has a proven fate, and its dead letter is on disk. A crash at
+//! any moment therefore only repeats events and dead letters.
+
+use std::path::Path;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use cybermesh_client::submitter::Fate;
+use cybermesh_client::{Pipeline, unused_seq};
+use cybermesh_ingest::dead_file::Stage;
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::chain::{Chain, Conditions};
+use crate::cursor::{Cursor, Position, Slot};
+use crate::dead_letters::DeadLetters;
+use crate::encryption::names;
+use crate::mapping::Mapping;
+use crate::window::{Finished, Item, Window};
+
+/// A source looks for new records every 20 ms. Polling also works on file systems without change notifications.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The records of a source, and the store of its progress.
+pub(crate) trait Feed {
+    type Error: From<Failure>;
+
+    /// Returns the records after `newest`, the last unfinished one, or else after the cursor. The call does not wait for records.
+    async fn read(&mut self, cursor: &mut Cursor, newest: Option<Position>)
+    -> Result<Vec<Item>, Self::Error>;
+
+    /// Skips the numbers that the next batch must not use. Returns `false` if the earlier batches must finish first.
+    async fn skip_numbers(
+        &mut self,
+        window: &mut Window,
+        conditions: &Conditions,
+    ) -> Result<bool, Self::Error> {
+        let checkpoint = &mut window.cursor.checkpoint;
+        checkpoint.next_seq = unused_seq(checkpoint.next_seq, conditions.highest_seq);
+        Ok(true)
+    }
+
+    /// Stores the reserved numbers, before their events are signed.
+    async fn reserve(&mut self, cursor: &Cursor) -> Result<(), Self::Error>;
+
+    /// Stores the position after the finished records.
+    async fn finish(&mut self, cursor: &Cursor, finished: &Finished) -> Result<(), Self::Error>;
+
+    /// Names the place of an unfinished record, for its dead letter.
+    fn place(&self, item: &Item) -> String;
+
+    /// Runs often while the source waits for the nodes. No record has finished for the time `waited`.
+    fn on_wait(&mut self, _waited: Duration) {}
+}
+
+/// The way from the records of one source into one stream.
+pub struct Delivery {
+    /// The name of the source.
+    pub(crate) source: String,
+    pub(crate) mapping: Mapping,
+    pub(crate) chain: Box<dyn Chain>,
+    pub(crate) dead_letters: DeadLetters,
+}
+
+impl Delivery {
+    /// Creates a delivery for the source to which the dead letters belong.
+    #[must_use]
+    pub fn new(dead_letters: DeadLetters, chain: Box<dyn Chain>) -> Self {
+        Self {
+            source: dead_letters.source.clone(),
+            mapping: dead_letters.mapping.clone(),
+            chain,
+            dead_letters,
+        }
+    }
+
+    /// Runs until the feed has no further record, and all records are finished. An error leaves the window useless.
+    pub(crate) async fn drain<F: Feed>(&self, feed: &mut F, window: &mut Window) -> Result<(), F::Error> {
+        let mut pipeline = Pipeline::default();
+        let mut progress = Instant::now();
+        loop {
+            if window.wants_records() {
+                let newest = window.newest();
+                let items = feed.read(&mut window.cursor, newest).await?;
+                window.push(items);
+            }
+            if window.newest().is_none() {
+                return Ok(());
+            }
+
+            let mut ended = if self.send_batch(feed, window, &mut pipeline, progress).await? {
+                // The batches in flight share this thread.
+                tokio::task::yield_now().await;
+                pipeline.finished().now_or_never()
+            } else {
+                feed.on_wait(progress.elapsed());
+                timeout(POLL_INTERVAL, pipeline.finished()).await.ok()
+            };
+            while let Some(Some(batch)) = ended {
+                let (first, fates) = batch?;
+                if !window.on_fates(first, fates) {
+                    let error =
+                        "other events have used the sequence numbers; no other program may use this key";
+                    tracing::warn!(event = "gateway_retry", source = self.source.as_str(), error);
+                    pipeline = Pipeline::default();
+                }
+                ended = pipeline.finished().now_or_never();
+            }
+
+            if let Some(finished) = window.take_finished() {
+                self.finish(feed, &window.cursor, &finished).await?;
+                progress = Instant::now();
+            }
+        }
+    }
+
+    /// Returns `false` if no record can join a batch now. Records without events wait neither for nodes nor for keys.
+    async fn send_batch<F: Feed>(
+        &self,
+        feed: &mut F,
+        window: &mut Window,
+        pipeline: &mut Pipeline<(Slot, Vec<Fate>)>,
+        progress: Instant,
+    ) -> Result<bool, F::Error> {
+        let count = window.map_next(&self.mapping, pipeline.room());
+        if count == 0 {
+            return Ok(false);
+        }
+
+        let mut conditions = Conditions::default();
+        if window.next_events(count).next().is_some() {
+            let names = names(window.next_events(count));
+            conditions = waiting(feed, progress, self.chain.conditions(names)).await;
+
+            let from = window.cursor.checkpoint.next_seq;
+            if !feed.skip_numbers(window, &conditions).await? {
+                return Ok(false);
+            }
+            let to = window.cursor.checkpoint.next_seq;
+            if to > from {
+                tracing::warn!(event = "gateway_numbers_skipped", source = self.source.as_str(), from, to);
+            }
+        }
+
+        if let Some((first, events)) = window.number(count, &self.mapping, &conditions) {
+            feed.reserve(&window.cursor).await?;
+            pipeline.send(events, |events| self.chain.settle(events).map_ok(move |fates| (first, fates)));
+        }
+        Ok(true)
+    }
+
+    async fn finish<F: Feed>(
+        &self,
+        feed: &mut F,
+        cursor: &Cursor,
+        finished: &Finished,
+    ) -> Result<(), F::Error> {
+        let mut letters = Vec::new();
+        for item in &finished.items {
+            if let Some(refusal) = &item.refusal {
+                let mut letter =
+                    self.dead_letters.letter(feed.place(item), &item.record, refusal, &item.decided);
+                if item.is_partial {
+                    letter.set_stage(Stage::Incomplete);
+                }
+                letters.push(letter);
+            }
+        }
+
+        self.dead_letters.append(&letters)?;
+        feed.finish(cursor, finished).await?;
+        Ok(self.dead_letters.confirm(&letters)?)
+    }
+}
+
+async fn waiting<T>(feed: &mut impl Feed, progress: Instant, nodes: impl Future<Output = T>) -> T {
+    let mut nodes = pin!(nodes);
+    loop {
+        match timeout(POLL_INTERVAL, &mut nodes).await {
+            Ok(answer) => return answer,
+            Err(_) => feed.on_wait(progress.elapsed()),
+        }
+    }
+}
+
+/// The end of a source's thread. Dropping the future stops the thread.
+pub(crate) type Running = LocalBoxFuture<'static, Result<(), Failure>>;
+
+/// Runs a source on a thread of its own, because mapping and writing files block.
+pub(crate) fn spawn<F>(name: &str, source: impl FnOnce() -> F + Send + 'static) -> Result<Running, Failure>
+where
+    F: Future<Output = Result<(), Failure>>,
+{
+    let (mut ended, result) = oneshot::channel::<Result<(), Failure>>();
+    let run = move || {
+        let result = block_on(async {
+            tokio::select! {
+                result = source() => result,
+                () = ended.closed() => Ok(()),
+            }
+        });
+        // The gateway may be stopping already.
+        drop(ended.send(result));
+    };
+
+    let failed = |error| Failure::file(Path::new("the thread of a source"), &error);
+    std::thread::Builder::new().name(name.into()).spawn(run).map_err(failed)?;
+    Ok(Box::pin(async move { result.await.map_err(|error| failed(std::io::Error::other(error)))? }))
+}

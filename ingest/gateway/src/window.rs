@@ -1,0 +1,215 @@
+//! The records that a source has read and not finished. The module does no I/O.
+//!
+//! Batches get their numbers in order, get their fates in any order, and finish in order. At most
+//! [`WINDOW_EVENTS_MAX`] events have a number and are not finished.
+
+use std::collections::VecDeque;
+
+use cybermesh_client::submitter::Fate;
+use cybermesh_client::{UnsignedEvent, WINDOW_EVENTS_MAX};
+use cybermesh_ingest::source::Record;
+use cybermesh_proto::Refusal;
+
+use crate::chain::Conditions;
+use crate::cursor::{Cursor, Position, Slot};
+use crate::mapping::{Fields, Mapping};
+
+/// A source stops reading at 8 MiB of unfinished records. Filtered records would otherwise pile up behind a slow batch.
+const BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// A record on its way through the window.
+pub(crate) struct Item {
+    pub(crate) position: Position,
+    pub(crate) record: Record,
+    /// The result of the mapping, once it is known. A filtered record has no events.
+    pub(crate) mapped: Option<Result<Vec<Fields>, Refusal>>,
+    /// The reason for the dead letter, which is the first refusal. The record's other events are unaffected.
+    pub(crate) refusal: Option<Refusal>,
+    /// The indices of the events that are in a block.
+    pub(crate) decided: Vec<usize>,
+    /// Whether the record is only a part of a line, which no retry may map.
+    pub(crate) is_partial: bool,
+}
+
+impl Item {
+    pub(crate) const fn new(position: Position, record: Record) -> Self {
+        Self { position, record, mapped: None, refusal: None, decided: Vec::new(), is_partial: false }
+    }
+
+    pub(crate) fn events(&self) -> &[Fields] {
+        match &self.mapped {
+            Some(Ok(events)) => events,
+            _ => &[],
+        }
+    }
+}
+
+/// Consecutive records whose events have numbers.
+struct Batch {
+    items: Vec<Item>,
+    /// The slot of each event.
+    slots: Vec<Slot>,
+    /// The number that follows the batch.
+    next_seq: u64,
+    is_final: bool,
+}
+
+/// The records that the cursor has just passed.
+pub(crate) struct Finished {
+    pub(crate) items: Vec<Item>,
+    /// The number that follows their events.
+    pub(crate) next_seq: u64,
+}
+
+/// The cursor of one stream, and the records beyond it.
+pub(crate) struct Window {
+    pub(crate) cursor: Cursor,
+    /// Whether other events have used reserved numbers, so that the next batches replace these.
+    pub(crate) has_lost_numbers: bool,
+    stream: u32,
+    batches: VecDeque<Batch>,
+    /// The records that follow the batches.
+    waiting: VecDeque<Item>,
+    /// The last record that another process has left open. No later record gets a number before that one is finished, or
+    /// two processes would replace each other's cursors instead of finishing.
+    inherited: Option<Position>,
+    bytes: usize,
+}
+
+impl Window {
+    pub(crate) fn new(cursor: Cursor, stream: u32) -> Self {
+        Self {
+            inherited: cursor.open_until(),
+            cursor,
+            has_lost_numbers: false,
+            stream,
+            batches: VecDeque::new(),
+            waiting: VecDeque::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Returns the position of the newest record, or `None` if all records are finished.
+    pub(crate) fn newest(&self) -> Option<Position> {
+        let newest = self.waiting.back().or_else(|| self.batches.back()?.items.last())?;
+        Some(newest.position)
+    }
+
+    pub(crate) fn has_batches(&self) -> bool {
+        !self.batches.is_empty()
+    }
+
+    pub(crate) fn wants_records(&self) -> bool {
+        self.waiting.is_empty() && self.bytes < BYTES_MAX
+    }
+
+    /// Adds the records that follow [`Self::newest`].
+    pub(crate) fn push(&mut self, items: Vec<Item>) {
+        self.bytes = self.bytes.saturating_add(bytes_of(&items));
+        self.waiting.extend(items);
+    }
+
+    /// Maps the next records that have at most `room` events and fit into the window. Returns the number of these records.
+    pub(crate) fn map_next(&mut self, mapping: &Mapping, room: usize) -> usize {
+        let numbered = self.batches.iter().map(|batch| batch.slots.len()).sum();
+        let mut room = room.min(WINDOW_EVENTS_MAX.saturating_sub(numbered));
+
+        for (count, item) in self.waiting.iter_mut().enumerate() {
+            if self.inherited.is_some_and(|last| item.position > last) {
+                if count > 0 || !self.batches.is_empty() {
+                    return count;
+                }
+                self.inherited = None;
+            }
+            item.mapped.get_or_insert_with(|| mapping.events(&item.record));
+            let Some(left) = room.checked_sub(item.events().len()) else { return count };
+            room = left;
+        }
+        self.waiting.len()
+    }
+
+    /// Returns the events of the next `count` records, which are mapped.
+    pub(crate) fn next_events(&self, count: usize) -> impl Iterator<Item = &Fields> {
+        self.waiting.iter().take(count).flat_map(Item::events)
+    }
+
+    /// Makes a batch of the next `count` records. Returns its first slot, which names the batch, and its events, if it has any.
+    pub(crate) fn number(
+        &mut self,
+        count: usize,
+        mapping: &Mapping,
+        conditions: &Conditions,
+    ) -> Option<(Slot, Vec<UnsignedEvent>)> {
+        let mut items: Vec<_> = self.waiting.drain(..count).collect();
+        let mut events = Vec::new();
+        let mut slots = Vec::new();
+        for item in &mut items {
+            let mut refusal = item.mapped.as_ref().and_then(|mapped| mapped.as_ref().err()).cloned();
+            for (index, fields) in item.events().iter().enumerate() {
+                match self.cursor.number((item.position, index), fields, self.stream, conditions) {
+                    Ok(event) => {
+                        events.push(event);
+                        slots.push((item.position, index));
+                    }
+                    Err(refused) => {
+                        mapping.tally().refuse_event();
+                        refusal.get_or_insert(refused);
+                    }
+                }
+            }
+            item.refusal = refusal;
+            item.decided.clear();
+        }
+
+        let first = slots.first().copied();
+        let next_seq = self.cursor.checkpoint.next_seq;
+        self.batches.push_back(Batch { items, slots, next_seq, is_final: events.is_empty() });
+        Some((first?, events))
+    }
+
+    /// Notes the fates of a batch. Returns `false` if other events have used some numbers. All records then wait for new
+    /// batches, in which the other events keep their numbers, and the caller must drop the batches in flight.
+    pub(crate) fn on_fates(&mut self, first: Slot, fates: Vec<Fate>) -> bool {
+        let Some(batch) = self.batches.iter_mut().find(|batch| batch.slots.first() == Some(&first)) else {
+            return true;
+        };
+        batch.is_final = !fates.contains(&Fate::NumberTaken);
+        for (slot, fate) in batch.slots.iter().zip(fates) {
+            let index = batch.items.partition_point(|item| item.position < slot.0);
+            let Some(item) = batch.items.get_mut(index) else { continue };
+            match fate {
+                Fate::Decided { .. } => item.decided.push(slot.1),
+                Fate::NumberTaken => self.cursor.release(*slot),
+                Fate::Refused(refusal) => {
+                    item.refusal.get_or_insert(refusal);
+                }
+            }
+        }
+        if batch.is_final {
+            return true;
+        }
+
+        let later = std::mem::take(&mut self.waiting);
+        self.waiting = self.batches.drain(..).flat_map(|batch| batch.items).chain(later).collect();
+        self.has_lost_numbers = true;
+        false
+    }
+
+    /// Moves the cursor over the unbroken run of final batches.
+    pub(crate) fn take_finished(&mut self) -> Option<Finished> {
+        let count = self.batches.iter().take_while(|batch| batch.is_final).count();
+        let next_seq = self.batches.get(count.checked_sub(1)?)?.next_seq;
+        let items: Vec<_> = self.batches.drain(..count).flat_map(|batch| batch.items).collect();
+
+        self.cursor.advance(items.last()?.position);
+        self.bytes = self.bytes.saturating_sub(bytes_of(&items));
+        Some(Finished { items, next_seq })
+    }
+}
+
+fn bytes_of(items: &[Item]) -> usize {
+    items.iter().map(|item| item.record.memory_size().saturating_add(size_of::<Item>())).sum()
+}
+
+#[cfg(test)]
+mod tests;

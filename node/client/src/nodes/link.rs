@@ -1,0 +1,377 @@
+//! One connection to one node, which many requests share.
+//!
+//! All bundles travel in one `Load` call, in the order of their requests. Reads that wait at the same time share one `Rows`
+//! call, and thus one certificate. The first error ends the link and all its requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use cybermesh_api::pb;
+use cybermesh_model::rows::{Row, decode};
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::event::Bundle;
+use cybermesh_proto::{Class, Code, Refusal};
+use futures::future::{BoxFuture, Shared};
+use futures::{FutureExt, StreamExt};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::AbortHandle;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::{Client, ClientError};
+
+/// A node that leaves a request open for 15 s loses the connection, which may be dead.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// At most 256 requests of each kind wait for the connection. Further callers wait for a place.
+const QUEUED_MAX: usize = 256;
+/// A message of `Load` has 16 bundles, which stay below its limit of 4 MiB.
+const MESSAGE_BUNDLES_MAX: usize = 16;
+/// A node proves 200 keys in one call.
+const KEYS_MAX: usize = 200;
+/// A node's explanation is cut after 512 characters, because it goes into dead letters.
+const NOTE_CHARS_MAX: usize = 512;
+
+/// The outcome of an event and the height of its block.
+pub(super) type Outcome = (Code, u64);
+
+/// A node's unproven word about a bundle.
+#[derive(Default, Debug)]
+pub(super) struct Word {
+    /// The final outcomes, by the position of the event.
+    pub(super) outcomes: BTreeMap<usize, Outcome>,
+    pub(super) refusal: Option<Refusal>,
+    /// The node may have pruned the outcomes of events that are not newer than this time.
+    pub(super) outcomes_since_ms: u64,
+}
+
+/// Proven rows of one height.
+pub(crate) struct Rows {
+    pub(crate) decision: Decision,
+    /// The number of faulty validators that the newest epoch tolerates.
+    pub(super) faults: usize,
+    /// The chain's limit for an event.
+    pub(crate) event_bytes_max: usize,
+    pub(super) values: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Rows {
+    /// Decodes the rows that exist among requested keys.
+    pub(crate) fn present<R: Row>(&self, keys: &[Vec<u8>]) -> Result<Vec<R>, ClientError> {
+        keys.iter().filter_map(|key| self.get(key).transpose()).collect()
+    }
+
+    /// Decodes the row of a key that was requested.
+    pub(crate) fn get<R: Row>(&self, key: &[u8]) -> Result<Option<R>, ClientError> {
+        let row = self.values.get(key).map(|value| decode(key, value)).transpose();
+        row.map_err(|error| {
+            ClientError::invalid_reply("the cluster", Refusal::new(Code::ProtocolTooNew, error.to_string()))
+        })
+    }
+}
+
+/// A question, and the way back for its answer.
+type Request<Q, A> = (Q, oneshot::Sender<A>);
+type LoadRequest = Request<Arc<Bundle>, Word>;
+type ReadRequest = Request<BTreeSet<Vec<u8>>, Arc<Rows>>;
+
+/// The handle of the task that owns the connection. Dropping the handle ends the task.
+pub(super) struct Link {
+    loads: mpsc::Sender<LoadRequest>,
+    reads: mpsc::Sender<ReadRequest>,
+    task: AbortHandle,
+    ended: Shared<BoxFuture<'static, ClientError>>,
+}
+
+impl Link {
+    /// Starts a link, which gathers reads for up to `read_interval`.
+    pub(super) fn open(
+        name: &str,
+        connect: impl Future<Output = Result<Client, ClientError>> + Send + 'static,
+        read_interval: Duration,
+    ) -> Self {
+        let (loads, bundles) = mpsc::channel(QUEUED_MAX);
+        let (reads, keys) = mpsc::channel(QUEUED_MAX);
+        let task = tokio::spawn(async move {
+            let client = connect.await?;
+            tokio::select! {
+                failed = load(client.clone(), bundles) => failed,
+                failed = read(client, keys, read_interval) => failed,
+            }
+        });
+
+        let silent = ClientError::unreachable(name, "it has not answered in time");
+        let handle = task.abort_handle();
+        let ended = task.map(|ended| match ended {
+            Ok(Err(error)) => error,
+            Err(_aborted) => silent,
+        });
+        Self { loads, reads, task: handle, ended: ended.boxed().shared() }
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.task.is_finished()
+    }
+
+    /// Submits a bundle, and waits until the node refuses it or calls the outcomes of all its events certified.
+    pub(super) async fn load(&self, bundle: Arc<Bundle>) -> Result<Word, ClientError> {
+        self.ask(&self.loads, bundle).await
+    }
+
+    /// Reads at most [`KEYS_MAX`] rows at the node's newest certified height.
+    pub(super) async fn rows(&self, keys: BTreeSet<Vec<u8>>) -> Result<Arc<Rows>, ClientError> {
+        self.ask(&self.reads, keys).await
+    }
+
+    async fn ask<Q, A>(&self, queue: &mpsc::Sender<Request<Q, A>>, question: Q) -> Result<A, ClientError> {
+        let (answer, answered) = oneshot::channel();
+        let exchange = async {
+            queue.send((question, answer)).await.ok()?;
+            answered.await.ok()
+        };
+
+        tokio::select! {
+            error = self.ended.clone() => return Err(error),
+            result = timeout(REQUEST_TIMEOUT, exchange) => match result {
+                Ok(Some(answer)) => return Ok(answer),
+                Ok(None) => {}
+                Err(_elapsed) => self.task.abort(),
+            },
+        }
+        Err(self.ended.clone().await)
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn read(
+    mut client: Client,
+    requests: mpsc::Receiver<ReadRequest>,
+    period: Duration,
+) -> Result<Infallible, ClientError> {
+    let mut requests = Box::pin(ReceiverStream::new(requests).peekable());
+    let mut ticks = interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    while let Some((mut keys, first)) = requests.next().await {
+        ticks.tick().await;
+
+        let mut answers = vec![first];
+        loop {
+            let fits = |(more, _): &ReadRequest| keys.len() + more.len() <= KEYS_MAX;
+            let next = tokio::task::unconstrained(requests.as_mut().next_if(fits)).now_or_never();
+            let Some(Some((more, answer))) = next else { break };
+            keys.extend(more);
+            answers.push(answer);
+        }
+        if answers.len() >= QUEUED_MAX || requests.as_mut().peek().now_or_never().is_some() {
+            // A backlog needs no gathering.
+            ticks.reset_immediately();
+        }
+
+        let (decision, values) = client.values(Vec::from_iter(keys)).await?;
+        let faults = client.light_client().committee().set.f();
+        let event_bytes_max = client.light_client().genesis().genesis().limits.event_bytes as usize;
+        let rows = Arc::new(Rows { decision, faults, event_bytes_max, values });
+        for answer in answers {
+            // The caller may have its answer from another node.
+            drop(answer.send(Arc::clone(&rows)));
+        }
+    }
+    Err(ClientError::unreachable(client.name(), "the link is closed"))
+}
+
+async fn load(mut client: Client, requests: mpsc::Receiver<LoadRequest>) -> Result<Infallible, ClientError> {
+    // A client that only reads makes no call.
+    let mut requests = ReceiverStream::new(requests).peekable();
+    Pin::new(&mut requests).peek().await;
+
+    let call = Arc::new(Mutex::new(Call::default()));
+    let sending = Arc::clone(&call);
+    let messages = requests.ready_chunks(MESSAGE_BUNDLES_MAX).map(move |next| lock(&sending).message(next));
+
+    let name = client.name().to_owned();
+    let failed = |status: tonic::Status| ClientError::from_status(&name, &status);
+    let mut replies = client.raw().load(messages).boxed().await.map_err(failed)?.into_inner();
+    while let Some(reply) = replies.message().await.map_err(failed)? {
+        lock(&call).on_reply(reply);
+    }
+    Err(ClientError::unreachable(&name, "it has ended the call"))
+}
+
+fn lock(call: &Mutex<Call>) -> MutexGuard<'_, Call> {
+    call.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The open bundles of a `Load` call, by their numbers.
+#[derive(Default)]
+struct Call {
+    sent: u64,
+    open: BTreeMap<u64, Open>,
+    outcomes_since_ms: u64,
+}
+
+struct Open {
+    events: usize,
+    word: Word,
+    answer: oneshot::Sender<Word>,
+}
+
+impl Call {
+    fn message(&mut self, requests: Vec<LoadRequest>) -> pb::LoadRequest {
+        // A node that never replies must not fill the map.
+        while self.open.first_key_value().is_some_and(|(_, open)| open.answer.is_closed()) {
+            self.open.pop_first();
+        }
+
+        let mut bundles = Vec::new();
+        for (bundle, answer) in requests.into_iter().filter(|(_, answer)| !answer.is_closed()) {
+            self.open
+                .insert(self.sent, Open { events: bundle.events().len(), word: Word::default(), answer });
+            self.sent += 1;
+            bundles.push(bundle.received().to_vec());
+        }
+        pb::LoadRequest { bundles }
+    }
+
+    fn on_reply(&mut self, reply: pb::LoadReply) {
+        self.outcomes_since_ms = self.outcomes_since_ms.max(reply.outcomes_since_ms);
+
+        for pb::Applied { height, numbers, positions, outcomes } in reply.applied {
+            for ((number, position), outcome) in numbers.into_iter().zip(positions).zip(outcomes) {
+                if let Some(open) = self.open.get_mut(&number)
+                    && let Some(outcome) = code_of(outcome).filter(|code| code.class() == Class::Final)
+                    && (position as usize) < open.events
+                {
+                    open.word.outcomes.insert(position as usize, (outcome, height));
+                }
+            }
+        }
+
+        for refused in reply.refused {
+            if let Some(open) = self.open.get_mut(&refused.number) {
+                open.word.refusal = Some(refusal_of(&refused));
+            }
+        }
+
+        for (_, open) in self.open.extract_if(.., |_, open| open.is_answered(reply.certified)) {
+            drop(open.answer.send(Word { outcomes_since_ms: self.outcomes_since_ms, ..open.word }));
+        }
+    }
+}
+
+impl Open {
+    fn is_answered(&self, certified: u64) -> bool {
+        let Word { outcomes, refusal, .. } = &self.word;
+        refusal.is_some()
+            || (outcomes.len() == self.events && outcomes.values().all(|(_, height)| *height <= certified))
+    }
+}
+
+fn refusal_of(refused: &pb::Refused) -> Refusal {
+    Refusal {
+        code: code_of(refused.code).unwrap_or(Code::ProtocolTooNew),
+        note: refused.note.chars().take(NOTE_CHARS_MAX).collect(),
+        retry_after_ms: (refused.retry_after_ms > 0).then_some(refused.retry_after_ms),
+        event: refused.event.and_then(|position| position.try_into().ok()),
+    }
+}
+
+fn code_of(number: u32) -> Option<Code> {
+    u16::try_from(number).ok().and_then(Code::from_number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bundling::tests::{events, keys};
+    use crate::sign_bundle;
+
+    /// Returns the request for a bundle of two events.
+    fn request() -> (LoadRequest, oneshot::Receiver<Word>) {
+        let keys = keys(1);
+        let bytes =
+            sign_bundle(&keys, events(&keys, &[1, 1], 0).into_iter().map(|event| event.bytes)).unwrap();
+        let (answer, answered) = oneshot::channel();
+        ((Arc::new(Bundle::decode(bytes).unwrap()), answer), answered)
+    }
+
+    fn send(call: &mut Call) -> oneshot::Receiver<Word> {
+        let (request, answered) = request();
+        assert_eq!(call.message(vec![request]).bundles.len(), 1);
+        answered
+    }
+
+    /// Reports one outcome at height 7.
+    fn applied(number: u64, position: u32, outcome: u32, certified: u64) -> pb::LoadReply {
+        let applied = pb::Applied {
+            height: 7,
+            numbers: vec![number],
+            positions: vec![position],
+            outcomes: vec![outcome],
+        };
+        pb::LoadReply { applied: vec![applied], certified, ..Default::default() }
+    }
+
+    #[test]
+    fn bundle_is_answered_when_all_its_own_outcomes_are_certified() {
+        let mut call = Call::default();
+        let mut other = send(&mut call);
+        let mut own = send(&mut call);
+        let outcome = Code::EventApplied.number().into();
+
+        call.on_reply(pb::LoadReply { outcomes_since_ms: 5, ..applied(1, 1, outcome, 6) });
+        call.on_reply(applied(1, 0, outcome, 6));
+        assert!(own.try_recv().is_err());
+
+        call.on_reply(pb::LoadReply { certified: 7, ..Default::default() });
+        let word = own.try_recv().unwrap();
+        assert_eq!((word.outcomes[&1], word.outcomes_since_ms), ((Code::EventApplied, 7), 5));
+        assert!(other.try_recv().is_err());
+    }
+
+    #[test]
+    fn repeated_and_made_up_numbers_answer_no_bundle() {
+        let mut call = Call::default();
+        let _answered = send(&mut call);
+        let valid = u32::from(Code::EventApplied.number());
+        let not_final = u32::from(Code::MempoolFull.number());
+
+        for (number, position) in [(0, 0), (0, 0), (0, 2), (0, u32::MAX), (1, 1), (u64::MAX, 1)] {
+            call.on_reply(applied(number, position, valid, u64::MAX));
+        }
+        for outcome in [not_final, valid + 0x1_0000, u32::MAX] {
+            call.on_reply(applied(0, 1, outcome, u64::MAX));
+        }
+        assert_eq!((call.open.len(), call.open[&0].word.outcomes.len()), (1, 1));
+    }
+
+    #[test]
+    fn hostile_refusal_is_cut_and_blames_no_event() {
+        let mut call = Call::default();
+        let mut answered = send(&mut call);
+        let refused =
+            pb::Refused { code: u32::MAX, note: "€".repeat(9000), event: Some(256), ..Default::default() };
+        call.on_reply(pb::LoadReply { refused: vec![refused], ..Default::default() });
+
+        let expected = Refusal::new(Code::ProtocolTooNew, "€".repeat(NOTE_CHARS_MAX));
+        assert_eq!(answered.try_recv().unwrap().refusal, Some(expected));
+    }
+
+    #[test]
+    fn cancelled_requests_take_no_number_and_no_memory() {
+        let mut call = Call::default();
+        drop(send(&mut call));
+        let cancelled = request().0;
+        assert!(call.message(vec![cancelled]).bundles.is_empty());
+
+        let _answered = send(&mut call);
+        assert_eq!(Vec::from_iter(call.open.into_keys()), [1]);
+    }
+}

@@ -1,0 +1,230 @@
+//! The lasting connections of a bridge or a gateway to all nodes.
+//!
+//! Each request is a [`Race`], and goes on until it has an answer that f lying nodes cannot have made up. A node can
+//! therefore delay a bundle by a second, but can neither drop it nor get it refused. The caller bounds the number of its
+//! requests, and cancels one by dropping it.
+
+mod link;
+mod votes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use cybermesh_model::rows::{KeyRow, RowName, Space, keys};
+use cybermesh_proto::event::Bundle;
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::{Code, Height, Refusal};
+
+use self::link::{Link, Rows, Word};
+pub use self::votes::{Delivery, Number};
+use self::votes::{Quorums, StreamRows, Votes};
+use crate::race::{Order, Race};
+use crate::readers::check_recent;
+use crate::{Client, ClientError, Cluster};
+
+/// The log gets one line in 10 s about a node, because all requests in flight fail together.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The nodes of a cluster. A link opens when it is first used.
+pub struct Nodes {
+    cluster: Cluster,
+    proof_interval: Duration,
+    order: Order,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    links: BTreeMap<usize, Arc<Link>>,
+    logged_at: BTreeMap<usize, Instant>,
+    /// The highest proven height, and the number of faulty validators that its epoch tolerates.
+    height: Height,
+    faults: usize,
+}
+
+impl Nodes {
+    /// Begins at the cluster's first node. Requests within `proof_interval`, which is not zero, share a certificate.
+    #[must_use]
+    pub fn new(cluster: Cluster, proof_interval: Duration) -> Self {
+        Self { order: Order::new(cluster.nodes.len()), cluster, proof_interval, known: Mutex::default() }
+    }
+
+    /// Returns the addresses of the nodes.
+    pub const fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// Returns the cluster with the nodes first that have answered best.
+    pub fn preferred(&self) -> Cluster {
+        let nodes = self.order.lock().iter().map(|node| self.cluster.nodes[*node].clone()).collect();
+        Cluster { nodes, ..self.cluster.clone() }
+    }
+
+    /// Submits a bundle until its events have used their numbers, or the nodes agree that they do not take it.
+    pub async fn deliver(&self, bundle: &Arc<Bundle>) -> Delivery {
+        let mut race = Race::new(&self.order, |node| self.vote(node, bundle));
+        let mut votes = Votes::default();
+        loop {
+            let (node, vote) = self.next_answer(&mut race).await;
+            if let Some(delivery) = votes.add(node, vote, self.quorums()) {
+                votes.against(&delivery).for_each(|wrong| self.order.demote(wrong));
+                return delivery;
+            }
+        }
+    }
+
+    /// Waits until f + 1 nodes have proven a row. The wait has no end if the client lists too few nodes.
+    pub async fn reach_enough(&self) {
+        let mut race =
+            Race::new(&self.order, |node| self.rows(node, [keys::single(Space::Parameters)].into()));
+        let mut reached = BTreeSet::new();
+        loop {
+            reached.insert(self.next_answer(&mut race).await.0);
+            if reached.len() >= self.quorums().honest && reached.len() > self.known().faults {
+                return;
+            }
+        }
+    }
+
+    /// Asks a rare question, over a new connection, until a node answers it.
+    pub async fn ask<T, F>(&self, question: impl Fn(Client) -> F + Send + Sync) -> T
+    where
+        F: Future<Output = Result<T, ClientError>> + Send,
+    {
+        let question = &question;
+        self.first(|node| async move { question(self.cluster.connect(node).await?).await }).await
+    }
+
+    /// Proves the numbers of a bundle, without submitting it.
+    pub(crate) async fn numbers(&self, bundle: &Bundle) -> Vec<Number> {
+        let stream = &StreamRows::of(bundle);
+        let prove = |node| async move {
+            stream.numbers(&*self.recent_rows(node, stream.keys()).await?, &Word::default())
+        };
+        self.first(prove).await
+    }
+
+    /// Returns the first success of an attempt at any node.
+    pub(crate) async fn first<T, F>(&self, attempt: impl Fn(usize) -> F + Send) -> T
+    where
+        F: Future<Output = Result<T, ClientError>> + Send,
+    {
+        self.next_answer(&mut Race::new(&self.order, attempt)).await.1
+    }
+
+    /// Reads rows, and refuses a height that is old, or lower than one that was proven before the call.
+    pub(crate) async fn recent_rows(
+        &self,
+        node: usize,
+        keys: BTreeSet<Vec<u8>>,
+    ) -> Result<Arc<Rows>, ClientError> {
+        let proven = self.known().height;
+        let rows = self.rows(node, keys).await?;
+
+        if rows.decision.height < proven {
+            let note = format!("it shows height {}, but height {proven} is decided", rows.decision.height);
+            return Err(self.unusable(node, Code::NodeOldProof, note));
+        }
+        check_recent(&rows.decision).map_err(|failure| {
+            self.unusable(node, Code::NodeOldProof, format!("{}; {}", failure.what, failure.next_step()))
+        })?;
+        Ok(rows)
+    }
+
+    /// Returns the error for an answer that does not help.
+    pub(crate) fn unusable(&self, node: usize, code: Code, note: String) -> ClientError {
+        ClientError::Refused {
+            node: self.cluster.nodes[node].name.clone(),
+            refusal: Refusal::new(code, note),
+        }
+    }
+
+    async fn vote(&self, node: usize, bundle: &Arc<Bundle>) -> Result<Delivery, ClientError> {
+        let mut word = self.link(node).load(Arc::clone(bundle)).await?;
+        if let Some(refusal) = word.refusal.take_if(|refusal| refusal.code != Code::EventSeqUsed) {
+            return self.vote_of_refusal(node, bundle, refusal).await;
+        }
+
+        let stream = StreamRows::of(bundle);
+        let numbers = stream.numbers(&*self.rows(node, stream.keys()).await?, &word)?;
+        if numbers.contains(&Number::Unused) {
+            let note = "its state does not prove the outcomes that it has reported".into();
+            return Err(self.unusable(node, Code::NodeOldProof, note));
+        }
+        Ok(Delivery::of_used(bundle, numbers, &word))
+    }
+
+    async fn vote_of_refusal(
+        &self,
+        node: usize,
+        bundle: &Bundle,
+        refusal: Refusal,
+    ) -> Result<Delivery, ClientError> {
+        match refusal.code {
+            Code::MempoolFull | Code::MempoolShare => return Ok(Delivery::Busy),
+            Code::AuthnDenyUnknownKey => {
+                let key = RowName::Key(bundle.seal().producer()).key();
+                let rows = self.recent_rows(node, [key.clone()].into()).await?;
+                let is_valid =
+                    |row: KeyRow| row.role == Role::Producer && row.at(rows.decision.height).is_some();
+                if rows.get(&key)?.is_some_and(is_valid) {
+                    return Err(self.unusable(node, refusal.code, "its own state has the key".into()));
+                }
+            }
+            code if concerns_the_node(code) => return Err(self.unusable(node, code, refusal.note.into())),
+            _ => {}
+        }
+        Ok(Delivery::Refused(refusal))
+    }
+
+    async fn rows(&self, node: usize, keys: BTreeSet<Vec<u8>>) -> Result<Arc<Rows>, ClientError> {
+        let rows = self.link(node).rows(keys).await?;
+        let mut known = self.known();
+        if rows.decision.height > known.height {
+            known.height = rows.decision.height;
+            known.faults = rows.faults;
+        }
+        Ok(rows)
+    }
+
+    async fn next_answer<T>(&self, race: &mut Race<'_, T>) -> (usize, T) {
+        loop {
+            match race.next().await {
+                (node, Ok(answer)) => return (node, answer),
+                (node, Err(error)) => self.log(node, &error),
+            }
+        }
+    }
+
+    fn log(&self, node: usize, error: &ClientError) {
+        let logged_at = &mut self.known().logged_at;
+        if logged_at.get(&node).is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            logged_at.insert(node, Instant::now());
+            tracing::warn!(event = "node_failed", node = self.cluster.nodes[node].name, %error);
+        }
+    }
+
+    fn link(&self, node: usize) -> Arc<Link> {
+        let links = &mut self.known().links;
+        links.retain(|_, link| !link.has_ended());
+        let open =
+            || Link::open(&self.cluster.nodes[node].name, self.cluster.connect(node), self.proof_interval);
+        Arc::clone(links.entry(node).or_insert_with(|| Arc::new(open())))
+    }
+
+    fn quorums(&self) -> Quorums {
+        Quorums::new(self.cluster.nodes.len(), self.known().faults)
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns whether a refusal says nothing about the bundle.
+fn concerns_the_node(code: Code) -> bool {
+    let family = code.name().split('.').next();
+    code == Code::AuthzDenyPermission
+        || matches!(family, Some("node" | "api" | "batch" | "epoch" | "protocol"))
+}

@@ -1,0 +1,102 @@
+//! The calls on which a bridge relies, and the limits of its role.
+
+use cybermesh_api::pb;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_proto::{Code, Height};
+use serde_json::json;
+
+use crate::access::client::{Client, NO_PERMISSION, OK, OUTSIDE_LIMITS, answer};
+use crate::access::log::{expect_line, serve_with_log};
+use crate::access::server::{frozen, serve, settings};
+use crate::test_node::Node;
+use crate::test_node::rights::{grant, unlimited};
+
+fn by_key(keys: Vec<Vec<u8>>) -> pb::RowsRequest {
+    pb::RowsRequest { keys, ..Default::default() }
+}
+
+async fn heights(client: &Client, items: bool) -> String {
+    let request = pb::HeightsRequest { from_height: 1, items, ..Default::default() };
+    answer(&client.grpc().await.heights(request).await)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bridge_gets_records_but_no_snapshot_no_items_and_no_secret() {
+    let mut node = Node::new();
+    let tokens = [
+        node.register_key("bridge", vec![unlimited("bridge")]),
+        node.register_key("limited", vec![grant("bridge", "acme")]),
+        node.register_key("auditor", vec![unlimited("auditor")]),
+    ];
+    let local = serve(frozen(&node), settings()).await;
+    let [bridge, limited, auditor] = tokens.map(|token| local.with_token(&token));
+
+    assert_eq!(heights(&bridge, false).await, OK);
+    assert_eq!(heights(&limited, false).await, OUTSIDE_LIMITS);
+    assert_eq!(heights(&bridge, true).await, NO_PERMISSION);
+    assert_eq!(heights(&auditor, true).await, OK);
+
+    let mut grpc = bridge.grpc().await;
+    let secret = keys::single(Space::Secret);
+    assert_eq!(answer(&grpc.snapshot(pb::SnapshotRequest {}).await), NO_PERMISSION);
+    assert_eq!(answer(&grpc.row(pb::RowRequest { key: secret.clone(), height: 0 }).await), NO_PERMISSION);
+    assert_eq!(
+        answer(&grpc.rows(by_key(vec![keys::single(Space::Parameters), secret])).await),
+        NO_PERMISSION
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_by_key_have_the_proofs_of_single_rows_in_the_order_of_the_request() {
+    let mut node = Node::new();
+    node.decide(vec![node.event(1)]);
+    let mut grpc = serve(frozen(&node), settings()).await.grpc().await;
+    let present = keys::single(Space::Parameters);
+    let absent = keys::successor(&present);
+    let wanted = vec![absent.clone(), present.clone(), absent];
+
+    let reply = grpc.rows(by_key(wanted.clone())).await.unwrap().into_inner();
+    assert_eq!(reply.proofs.len(), wanted.len());
+    for (key, proof) in wanted.into_iter().zip(reply.proofs) {
+        let single = grpc.row(pb::RowRequest { key, height: 0 }).await.unwrap().into_inner();
+        assert_eq!((&single.decision, single.proof), (&reply.decision, proof));
+    }
+
+    assert_eq!(answer(&grpc.rows(by_key(vec![present.clone(); 200])).await), OK);
+    for invalid in [vec![present.clone(); 201], vec![present, vec![1]]] {
+        assert_eq!(answer(&grpc.rows(by_key(invalid)).await), "400 api.argument");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn load_of_a_used_number_says_since_when_the_node_keeps_outcomes() {
+    let mut node = Node::new();
+    node.decide(vec![node.event(1)]);
+    node.decide(vec![node.event(2)]);
+    node.decide(vec![node.event(3)]);
+    node.prune(2, 2);
+    let kept_ms = node.engine.state.time_of(Height::new(2)).unwrap().get() / 1000;
+    let request = pb::LoadRequest { bundles: vec![node.event(1).bytes().to_vec()] };
+    let mut grpc = serve(node.engine.clone(), settings()).await.grpc().await;
+    let (_stop_deciding, _deciding) = node.spawn_deciding();
+
+    let mut replies = grpc.load(tokio_stream::once(request)).await.unwrap().into_inner();
+    let reply = replies.message().await.unwrap().unwrap();
+    assert_eq!(reply.applied[0].outcomes, [u32::from(Code::EventSeqUsed.number())]);
+    assert_eq!(reply.outcomes_since_ms, kept_ms + Parameters::default().ahead_ms);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_load_without_limits_names_only_its_first_events_in_the_log() {
+    let node = Node::new();
+    let folder = tempfile::tempdir().unwrap();
+    let (local, _stop) = serve_with_log(&node, settings(), folder.path()).await;
+    let request = |seq| pb::LoadRequest { bundles: vec![node.event(seq).bytes().to_vec()] };
+    let requests: Vec<_> = (1..=80).map(request).collect();
+    let _replies = local.grpc().await.load(tokio_stream::iter(requests)).await.unwrap();
+
+    let lines = expect_line(&local, json!({ "method": "Load", "object": "further events" })).await;
+    let named = lines.iter().filter(|line| line["object"].as_str().unwrap().starts_with("events: 1,"));
+    assert_eq!(named.count(), 64);
+}

@@ -1,0 +1,108 @@
+//! The first nodes of a client drop its bundle and lie about it. Their proofs of rows stay true.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cybermesh_api::pb;
+use cybermesh_client::{Channels, Cluster, Delivery, Nodes, Number};
+use cybermesh_fixtures::cluster::producer;
+use cybermesh_proto::Code;
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_service::time::{now_ms, now_us};
+use cybermesh_support::TIMEOUT;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+use super::ProxiedClient;
+use crate::test_node::{Node, endpoint_at, serve_grpc};
+
+/// Gives the same reply to each message, which must have one bundle.
+pub(super) fn replies(
+    requests: Streaming<pb::LoadRequest>,
+    mut reply: pb::LoadReply,
+) -> BoxStream<'static, Result<pb::LoadReply, Status>> {
+    Box::pin(requests.enumerate().map(move |(number, request)| {
+        reply.refused.iter_mut().for_each(|refused| refused.number = number as u64);
+        reply.applied.iter_mut().for_each(|applied| applied.numbers = vec![number as u64]);
+        request.map(|_| reply.clone())
+    }))
+}
+
+fn refusal(code: Code) -> pb::LoadReply {
+    let refused = pb::Refused { code: code.number().into(), ..Default::default() };
+    pb::LoadReply { refused: vec![refused], ..Default::default() }
+}
+
+/// Returns a node with a recent decision.
+fn current_node() -> Node {
+    let mut node = Node::new();
+    node.began_us = now_us();
+    node.decide(Vec::new());
+    node
+}
+
+/// Delivers an event to four nodes, of which the first `droppers` give `reply`. Also returns whether the chain has it.
+async fn deliver(node: Node, droppers: usize, reply: pb::LoadReply) -> (Delivery, bool) {
+    let mut proxied = ProxiedClient::new(&node).await;
+    *proxied.load_reply.lock().unwrap() = reply;
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    let mut nodes = vec![endpoint_at(&proxied.address); droppers];
+    nodes.resize(4, honest);
+    let cluster = Cluster {
+        chain: node.chain_id(),
+        folder: ".".into(),
+        nodes,
+        brokers: Vec::new(),
+        channels: Channels::default(),
+    };
+
+    let item = node.event_with(1, |event| event.created_at_ms = now_ms());
+    let bundle = Arc::new(item.bundle().unwrap().clone());
+    let _deciding = node.spawn_deciding();
+
+    let nodes = Nodes::new(cluster, Duration::from_millis(1));
+    let delivery = timeout(TIMEOUT, nodes.deliver(&bundle)).await.unwrap();
+    (delivery, proxied.client.item(bundle.first().id(), 0).await.unwrap().is_some())
+}
+
+async fn expect_decided(liars: usize, lie: pb::LoadReply) {
+    let (delivery, is_decided) = deliver(current_node(), liars, lie).await;
+    let is_own = matches!(&delivery, Delivery::Used(numbers) if matches!(numbers[..], [Number::Own { .. }]));
+    assert!(is_own && is_decided, "{delivery:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn false_outcome_does_not_end_a_delivery() {
+    let outcomes = vec![Code::EventApplied.number().into()];
+    let applied = vec![pb::Applied { height: 1, numbers: vec![0], positions: vec![0], outcomes }];
+    expect_decided(1, pb::LoadReply { applied, certified: 1, ..Default::default() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn false_refusal_used_number_or_full_pool_of_one_node_does_not_end_a_delivery() {
+    let codes = [Code::EventMalformed, Code::EventSeqUsed, Code::MempoolFull];
+    futures::future::join_all(codes.map(|code| expect_decided(1, refusal(code)))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_node_does_not_hold_a_bundle() {
+    expect_decided(1, pb::LoadReply::default()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopping_nodes_do_not_get_a_bundle_refused() {
+    expect_decided(3, refusal(Code::NodeStopping)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_key_counts_only_with_the_proof_of_its_absence() {
+    let code = Code::AuthnDenyUnknownKey;
+    expect_decided(3, refusal(code)).await;
+
+    let mut node = current_node();
+    node.producer = producer("stranger", Algorithm::MlDsa44);
+    let (delivery, _) = deliver(node, 4, refusal(code)).await;
+    assert!(matches!(&delivery, Delivery::Refused(refusal) if refusal.code == code), "{delivery:?}");
+}
