@@ -106,6 +106,7 @@ services:
   # Signs the plain JSON of the topic ai.anomalies.json.
   gateway:
     <<: *client
+    hostname: gateway # Reports name the host, which must outlast the container.
     command: [gateway, --config, /srv/settings/gateway.toml, --metrics, "127.0.0.1:7403"]
     volumes: ["gateway:/srv/client", "./deploy/compose:/srv/settings:ro"]
   # Writes verified events and rules as JSON.

@@ -1,59 +1,125 @@
 # yaml-language-server: $schema=policy.schema.json
 #
-# Blocks each address that fail2ban bans. The jail has counted already, so one event of the preset `fail2ban` is enough.
+# Counts fail2ban's failures across hosts, and blocks for the listed jails. A ban of any other jail is proposed.
+# List no jail for UDP, for a rate limit or for user names. A client can make the stock jails `sshd` and `nginx-http-auth`
+# name any address, so use the preset `sshd`, and the jail `nginx-login` of docs/guides/web-and-mail.md.
+# `apache-auth` also matches a 403, which an image on a foreign page can provoke.
 # The policy `defaults` of every chain spares private ranges and public resolvers. Add your own with `never_block`.
 # Only a key in the group `fail2ban` makes rules.
 policy:
   name: fail2ban
   version: 1.0.0
   tenant: "*"
-  # An operator decides about a wider prefix, and about the rules of a key if over a third of its rules were refuted.
+  max_blocks: 10000 # an attacker cannot forge these addresses
+  # An operator decides about a wider prefix, about the rules of a key if over a third of its rules were refuted,
+  # and about each jail that this list lacks.
   propose_if: producer.conduct < 6666 || (subject.kind == "cidr" && !subject.value.endsWith("/64"))
+    || !(event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot", "apache-shellshock", "recidive"])
   rules:
+    # In these jails, a failure is a refused login. The numbers are those of fail2ban.
+    - name: failures
+      condition: >-
+        "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "failure"
+        && event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot"]
+      count: 5
+      within: 10m
+      action: block
+      for: [10m, 1h, 1d] # the first, the second and later offences
     - name: ban
       condition: >-
         "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
-        && event.labels.detector == "fail2ban" && event.labels.home != "true"
+        && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "ban"
       action: block
-      for: [10m, 1h, 1d] # the first, the second and later offences
-    - name: home
-      condition: event.labels.detector == "fail2ban" && event.labels.home == "true"
+      for: [10m, 1h, 1d]
+    # The jail `recidive` counts the bans of all jails, also of those for UDP. Alone, its ban is therefore only proposed.
+    - name: recidive
+      condition: >-
+        "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "recidive"
+      action: propose
+      for: 7d
+    # Together with a ban of a listed jail, it blocks. The bans of other jails count apart, because of `propose_if`.
+    - name: recidive-after-ban
+      condition: >-
+        "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage in ["ban", "recidive"]
+      count: 2
+      distinct: event.labels.stage
+      within: 1d
+      action: block
+      for: 7d
+    # Without this clause, mistyped passwords or forged packets on several hosts would block through the score.
+    - name: unproven
+      condition: event.labels.detector == "fail2ban"
       action: ignore
   tests:
-    - name: a ban blocks
+    - name: five failures on two hosts block
+      repeat: 5
+      producer: [mail-1, mail-2]
+      event:
+        type: Host.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
+      groups: [fail2ban]
+      expect: block
+    - name: four failures do not
+      repeat: 4
+      event:
+        type: Host.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
+      groups: [fail2ban]
+      expect: ignore
+    - name: the failures of a rate limit do not count
+      repeat: 50
+      event:
+        type: Host.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        labels: {detector: fail2ban, jail: nginx-limit-req, stage: failure}
+      groups: [fail2ban]
+      expect: ignore
+    - name: a ban of a listed jail blocks
       event:
         type: Ban.Requested.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        severity_id: 4
-        labels: {detector: fail2ban, jail: sshd}
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: ban}
       groups: [fail2ban]
       expect: block
+    - name: a ban of another jail is proposed
+      event:
+        type: Ban.Requested.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        labels: {detector: fail2ban, jail: named-refused, stage: ban}
+      groups: [fail2ban]
+      expect: propose
+    - name: a ban that a foreign page can provoke is only proposed
+      event:
+        type: Ban.Requested.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        labels: {detector: fail2ban, jail: apache-auth, stage: ban}
+      groups: [fail2ban]
+      expect: propose
     - name: a home address is ignored
       event:
         type: Ban.Requested.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        severity_id: 4
-        labels: {detector: fail2ban, home: "true"}
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: ban, home: "true"}
       groups: [fail2ban]
       expect: ignore
-    - name: a private address is spared
-      event:
-        type: Ban.Requested.v1
-        entity_kind: ip
-        entity_value: 10.1.2.3
-        severity_id: 4
-        labels: {detector: fail2ban}
-      groups: [fail2ban]
-      expect: nothing
     - name: a prefix is only proposed
       event:
         type: Ban.Requested.v1
         entity_kind: cidr
         entity_value: 203.0.113.0/24
-        severity_id: 4
-        labels: {detector: fail2ban, jail: sshd}
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: ban}
       groups: [fail2ban]
       expect: propose
     - name: a key outside the group makes no rule
@@ -61,6 +127,5 @@ policy:
         type: Ban.Requested.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        severity_id: 4
-        labels: {detector: fail2ban, jail: sshd}
-      expect: nothing
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: ban}
+      expect: ignore

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=policy.schema.json
 #
-# Blocks addresses that guess SSH passwords. The preset `sshd`, or your own detector, sends one `Login.Fail.v1` for each
-# failed login, about the client's address, with the labels `service` and `user`.
+# Blocks addresses that guess SSH passwords or keys. The preset `sshd`, or your own detector, sends one `Login.Fail.v1`
+# for each failed login, about the client's address, with the labels `service` and `user`.
 # The policy `defaults` of every chain spares private ranges. Add your offices and jump hosts with `never_block`.
 # Only a key in the group `sshd` makes rules.
 policy:
@@ -17,10 +17,21 @@ policy:
       condition: >-
         "sshd" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.type == "Login.Fail.v1" && event.labels.service == "ssh" && event.labels.home != "true"
+        && event.labels.failure != "connection"
       count: 5
       within: 10m
       action: block
       for: [10m, 1h, 1d] # the first, the second and later offences
+    # Connections without a login count apart, so that a wrong password and the end of its connection do not add up.
+    - name: refused-connections
+      condition: >-
+        "sshd" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.type == "Login.Fail.v1" && event.labels.service == "ssh" && event.labels.home != "true"
+        && event.labels.failure == "connection"
+      count: 5
+      within: 10m
+      action: block
+      for: [10m, 1h, 1d]
     # A slow attacker stays below 5 in 10 minutes, but still tries many names. An operator decides.
     - name: many-users
       condition: >-
@@ -40,6 +51,11 @@ policy:
       repeat: 5
       every: 2m
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, detector: sshd}}
+      groups: [sshd]
+      expect: block
+    - name: the 5th connection without a login blocks
+      repeat: 5
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, failure: connection}}
       groups: [sshd]
       expect: block
     - name: the 4th failure does not

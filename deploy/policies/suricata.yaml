@@ -15,24 +15,31 @@ policy:
       condition: >-
         "suricata" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "suricata" && event.severity_id >= 4
-        && event.labels.handshake == "true" && event.labels.role in ["attacker", "malware_server", "server"]
+        && event.labels.handshake == "true" && event.labels.role == "attacker"
       action: block
       for: [1h, 4h, 1d] # the first, the second and later offences
-    # One honest web page can match several such signatures, so the answers of a server do not count here.
+    # A server that a home client has called may be shared, like the address of a CDN, so an operator decides.
+    - name: called-server
+      condition: >-
+        "suricata" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "suricata" && event.severity_id >= 4
+        && event.labels.handshake == "true" && event.labels.role in ["malware_server", "server"]
+      action: propose # write `block` to block such servers at once
+      for: [1h, 4h, 1d]
     - name: three-signatures
       condition: >-
         "suricata" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "suricata" && event.severity_id == 3
-        && event.labels.handshake == "true" && event.labels.role in ["attacker", "malware_server"]
+        && event.labels.handshake == "true" && event.labels.role == "attacker"
       count: 3
       distinct: event.labels.signature_id
       within: 1h
       action: block
       for: [1h, 4h, 1d]
-    # Without this clause, several sensors that see one forged packet would block its address through the score.
+    # Without this clause, several sensors that see one forged packet or one shared server would block it through the score.
     - name: unproven
       condition: event.labels.detector == "suricata"
-      require: event.labels.handshake == "true" && event.labels.role in ["attacker", "malware_server"]
+      require: event.labels.handshake == "true" && event.labels.role == "attacker"
       action: ignore
   tests:
     - name: one attack of priority 1 blocks
@@ -44,15 +51,15 @@ policy:
         labels: {detector: suricata, handshake: "true", role: attacker}
       groups: [suricata]
       expect: block
-    - name: a malware server is blocked
+    - name: a called server adds nothing to the score
       event:
         type: Ids.Alert.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        severity_id: 4
+        severity_id: 3
         labels: {detector: suricata, handshake: "true", role: malware_server}
       groups: [suricata]
-      expect: block
+      expect: ignore
     - name: three signatures of priority 2 block
       repeat: 3
       event:

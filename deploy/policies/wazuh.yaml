@@ -12,14 +12,14 @@ policy:
   rules:
     - name: level-10
       condition: >-
-        "wazuh" in producer.groups && subject.kind == "ip"
+        "wazuh" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "wazuh" && event.labels.home != "true" && event.severity_id >= 4
       action: block
       for: [10m, 1h, 1d] # the first, the second and later offences
     # An agent's host is the victim, and a low level can be a mistyped password.
     - name: unproven
       condition: event.labels.detector == "wazuh"
-      require: subject.kind == "ip" && event.labels.home != "true" && event.severity_id >= 4
+      require: subject.kind in ["ip", "cidr"] && event.labels.home != "true" && event.severity_id >= 4
       action: ignore
   tests:
     - name: level 10 blocks

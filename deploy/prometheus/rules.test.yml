@@ -180,6 +180,25 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node: node-1}
             exp_annotations: {summary: "node-1: the stores have 0 MiB, which exceeds storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
+  - name: a source warns while it is behind, and while it is silent
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_sources{node="node-1", state="behind"}', values: 0 1 0 0}
+      - {series: 'cybermesh_sources{node="node-1", state="healthy"}', values: 1 0 0 1}
+      - {series: 'cybermesh_sources_silent{node="node-1"}', values: 0 0 1 0}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: SourcesBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, node: node-1, state: behind}
+            exp_annotations: {summary: "node-1: sources are behind, so their findings come late; sources: 1", runbook: docs/operating/runbooks.md#sourcesbehind}
+      - eval_time: 2m
+        alertname: SourcesSilent
+        exp_alerts:
+          - exp_labels: {severity: warning, node: node-1}
+            exp_annotations: {summary: "node-1: sources are stale or unreachable, so attacks go unseen; sources: 1", runbook: docs/operating/runbooks.md#sourcessilent}
+      - {eval_time: 3m, alertname: SourcesBehind, exp_alerts: []}
+      - {eval_time: 3m, alertname: SourcesSilent, exp_alerts: []}
   - name: a reader in its last period warns until it has more
     interval: 1m
     input_series:

@@ -289,6 +289,16 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: agents are stale or unreachable, and may lack new rules; agents: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#agentssilent}
+      - alert: SourcesSilent
+        expr: cybermesh_sources_silent > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: sources are stale or unreachable, so attacks go unseen; sources: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#sourcessilent}
+      - alert: SourcesBehind
+        expr: cybermesh_sources{state="behind"} > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: sources are behind, so their findings come late; sources: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#sourcesbehind}
       - alert: ReaderKeysEnding
         expr: cybermesh_readers_ending > 0
         for: 0s

@@ -54,7 +54,9 @@ for name in "$@"; do
     root=$scratch/$name
     case $name in
         cybermesh)
-            collect "$name" "$root/usr" man1 cybermesh{,@,-backup}.service cybermesh-backup.timer
+            collect "$name" "$root/usr" man1 cybermesh{,@,-backup,-list@}.service cybermesh-{backup,list@}.timer
+            install -D -m 644 -t "$root/usr/share/cybermesh/lists" deploy/lists/*.env
+            install -D -m 644 -t "$root/usr/share/cybermesh" deploy/forward/chat.toml
             install deploy/cybermesh-backup "$root/usr/bin/" ;;
         # The pages of `cybermesh agent` have the same names, so these have another section.
         cybermesh-agent) collect "$name" "$root/usr" man8 cybermesh-agent.service ;;

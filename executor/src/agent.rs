@@ -1,24 +1,31 @@
-//! Issues and withdraws tickets, enrols and removes agents, and applies their acknowledgements.
+//! Issues and withdraws tickets, enrols and removes agents, and applies their acknowledgements and the reports of sources.
 //!
 //! A refused event changes nothing and has no record. Admission therefore runs the same check, [`refusal`], and keeps
 //! such events out of blocks. See `docs/reference/effects.md`, section "Agents".
 
-use cybermesh_model::rows::{Acknowledgement, AgentRow, KeyRow, Peer, STEPS_MAX, Space, TicketRow, keys};
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{
+    Acknowledgement, AgentRow, Key, KeyRow, Peer, SOURCES_MAX, STEPS_MAX, SourceCount, SourceRow, Space,
+    TicketRow, Watch, keys,
+};
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
+use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL, SOURCE_REPORT};
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
 use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
 use cybermesh_proto::message::pb::control::v1 as pb;
-use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, AgentEvent, Enforcement, Enrolment};
-use cybermesh_proto::scope::{Scope, binds, prefixes, tenant_of};
+use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, AgentEvent, Enforcement, Enrolment, source_report};
+use cybermesh_proto::scope::{Scope, binds, prefixes, source_path, tenant_of};
 use cybermesh_proto::wire::{Fixed, List, Text, decode_canonical};
 use cybermesh_proto::{ChainId, Code, Digest, Height, Kid};
 
 use crate::context::{ActionResult, BlockContext, ItemResult};
 use crate::state::State;
 use crate::{reachability, registry};
+
+/// A report has at most 1 KiB, because no quota limits it. The longest names, device and numbers need about 800 bytes.
+const REPORT_BYTES_MAX: usize = 1024;
 
 /// The block in which an event would be executed.
 #[derive(Clone, Copy, Debug)]
@@ -35,12 +42,13 @@ pub struct Moment {
 enum Accepted {
     Enrol(TicketRow, Scope, Enrolment),
     Acknowledge(Box<AgentRow>, Enforcement),
+    Report { key: Key, count_key: Key, source: Box<SourceRow>, is_retired: bool },
 }
 
 /// The accepted event, or the code of its refusal.
 type Checked = Result<Result<Accepted, Code>, ViewError>;
 
-/// Returns the code with which a block on `view` would refuse an agent's event. The caller has verified the event's
+/// Returns the code with which a block on `view` would refuse an unnumbered event. The caller has verified the event's
 /// signatures against the registry.
 pub fn refusal(
     view: &dyn View,
@@ -57,6 +65,18 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> ItemRes
     match check(&mut ctx.state, ctx.signatures, moment, signed)? {
         Ok(Accepted::Enrol(ticket, path, enrolment)) => enrol(ctx, ticket, path, enrolment)?,
         Ok(Accepted::Acknowledge(agent, enforcement)) => acknowledge(ctx, *agent, signed, enforcement)?,
+        Ok(Accepted::Report { key, count_key, mut source, is_retired }) => {
+            if ctx.state.get::<SourceRow>(&key)?.is_none() {
+                ctx.state
+                    .update(&count_key, |all: &mut SourceCount| all.rows = all.rows.saturating_add(1))?;
+            }
+            if is_retired {
+                reachability::retire(ctx, &mut source.watch)?;
+            } else {
+                reachability::revive(ctx, &mut source.watch, None)?;
+            }
+            ctx.state.put(key, *source)?;
+        }
         Err(code) => return Ok(code),
     }
     Ok(Code::AgentApplied)
@@ -68,8 +88,13 @@ fn check(
     moment: Moment,
     signed: &SignedEvent,
 ) -> Checked {
-    if signed.event_bytes().len() > AGENT_EVENT_BYTES_MAX {
+    let is_report = signed.event().r#type == SOURCE_REPORT;
+    let bytes_max = if is_report { REPORT_BYTES_MAX } else { AGENT_EVENT_BYTES_MAX };
+    if signed.event_bytes().len() > bytes_max {
         return Ok(Err(Code::AgentRequest));
+    }
+    if is_report {
+        return check_report(state, moment, signed);
     }
     match AgentEvent::read(signed.event()) {
         Ok((path, AgentEvent::Enrol(enrolment))) => {
@@ -153,17 +178,69 @@ fn check_acknowledgement(
         Some(agent) if agent.peer.kid == signed.producer() => agent,
         _ => return Ok(Err(Code::AgentUnknown)),
     };
-    let signed_ms = signed.event().created_at_ms;
+    let last = agent.last.as_ref().map(|last| (last.signed_ms, last.at_ms));
+    let in_time = check_time(&parameters, now_ms, signed.event().created_at_ms, last);
+    Ok(in_time.map(|()| Accepted::Acknowledge(Box::new(agent.clone()), enforcement)))
+}
+
+/// Checks the date of an acknowledgement or a report. `last` has the date and the block time of the previous one.
+fn check_time(
+    parameters: &Parameters,
+    now_ms: u64,
+    signed_ms: u64,
+    last: Option<(u64, u64)>,
+) -> Result<(), Code> {
     // A validator that held back an acknowledgement could otherwise revive a dead agent.
     let in_time = now_ms.saturating_sub(parameters.max_age_ms)..=now_ms.saturating_add(parameters.ahead_ms);
-    Ok(match &agent.last {
-        Some(last) if signed_ms <= last.signed_ms => Err(Code::AgentRepeated),
+    match last {
+        Some((last_ms, _)) if signed_ms <= last_ms => Err(Code::AgentRepeated),
         _ if !in_time.contains(&signed_ms) => Err(Code::AgentClock),
-        Some(last) if now_ms < last.at_ms.saturating_add(parameters.agent_ack_min_ms) => {
+        Some((_, at_ms)) if now_ms < at_ms.saturating_add(parameters.agent_ack_min_ms) => {
             Err(Code::AgentTooOften)
         }
-        _ => Ok(Accepted::Acknowledge(Box::new(agent.clone()), enforcement)),
-    })
+        _ => Ok(()),
+    }
+}
+
+/// The row belongs to the key's owner, so a renewed key continues it.
+fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> Checked {
+    let event = signed.event();
+    let kid = signed.producer();
+    let owner = state.get_required::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.subject.to_string();
+    let path = source_path(&event.tenant, &owner, &event.entity_value);
+    let (Ok(report), Some(path)) = (source_report(event, moment.chain), path) else {
+        return Ok(Err(Code::AgentRequest));
+    };
+
+    let parameters = state.parameters()?;
+    let key = keys::source(&event.tenant, &owner, &event.entity_value);
+    let before = state.get::<SourceRow>(&key)?.cloned();
+    let last = before.as_ref().map(|source| (source.signed_ms, source.at_ms));
+    let new = Watch { path, reachability: Reachability::Absent, deadline_ms: 0, queued_ms: None };
+    let watch = before.map_or(new, |source| source.watch);
+    match check_time(&parameters, moment.now_ms, event.created_at_ms, last) {
+        Err(Code::AgentTooOften) if report.retired => {}
+        Err(code) => return Ok(Err(code)),
+        Ok(()) => {}
+    }
+    if report.retired && watch.reachability == Reachability::Absent {
+        return Ok(Err(Code::SourceUnknown));
+    }
+    let count_key = keys::source_count(&event.tenant, &owner);
+    if last.is_none() && usize::from(state.get_or_default::<SourceCount>(&count_key)?.rows) >= SOURCES_MAX {
+        return Ok(Err(Code::SourceTooMany));
+    }
+
+    let source = Box::new(SourceRow {
+        watch,
+        kid,
+        signed_ms: event.created_at_ms,
+        at_ms: moment.now_ms,
+        counts: (report.read, report.filtered, report.refused, report.dropped),
+        unread_age_ms: report.unread_age_ms,
+        is_behind: report.unread_age_ms > parameters.max_age_ms,
+    });
+    Ok(Ok(Accepted::Report { key, count_key, source, is_retired: report.retired }))
 }
 
 /// Describes the key of a ticket or an agent. The registry is public, so the entry names only the tenant.
@@ -274,7 +351,7 @@ pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::Withdraw
     {
         let path = ctx.state.get_required::<Peer>(&key)?.path.clone();
         let agent = ctx.state.get_required::<AgentRow>(&keys::agent(path.as_str()))?.clone();
-        remove(ctx, agent)?;
+        remove(ctx, &agent)?;
         from = keys::successor(&key);
     }
     Ok(None)
@@ -283,13 +360,13 @@ pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::Withdraw
 /// Removes an agent. The request names the key, so that a delayed transaction cannot remove a successor.
 pub(crate) fn remove_agent(ctx: &mut BlockContext<'_>, request: &pb::RemoveAgent) -> ActionResult {
     match ctx.state.get::<AgentRow>(&keys::agent(&request.path))?.cloned() {
-        Some(agent) if agent.peer.kid.0.as_bytes() == request.kid.as_slice() => remove(ctx, agent)?,
+        Some(agent) if agent.peer.kid.0.as_bytes() == request.kid.as_slice() => remove(ctx, &agent)?,
         _ => return Ok(Some(Code::GovernanceKeyUnknown)),
     }
     Ok(None)
 }
 
-fn remove(ctx: &mut BlockContext<'_>, agent: AgentRow) -> Result<(), ViewError> {
+fn remove(ctx: &mut BlockContext<'_>, agent: &AgentRow) -> Result<(), ViewError> {
     let Peer { path, kid, .. } = &agent.peer;
     if let Some(key) = registry::live(ctx, kid)? {
         ctx.state.put(keys::by_kid(Space::Keys, kid), KeyRow { end: Some(ctx.height), ..key })?;

@@ -5,9 +5,9 @@
 
 use cybermesh_model::policy::{Policy, PolicyId};
 use cybermesh_model::protected::{is_wider, site_of};
-use cybermesh_model::rows::{Activity, Budget, Held, PendingRule, RuleRow, keys};
+use cybermesh_model::rows::{Activity, Held, Origin, PendingRule, RuleRow, keys};
 use cybermesh_model::view::ViewError;
-use cybermesh_proto::Kid;
+use cybermesh_proto::Digest;
 use cybermesh_proto::wire::Text;
 
 use crate::context::BlockContext;
@@ -45,13 +45,15 @@ pub(crate) fn record(
 pub(crate) fn admit(
     ctx: &mut BlockContext<'_>,
     policy: &Policy,
-    holders: &[Kid],
+    holders: &[Digest],
     mut row: RuleRow,
 ) -> Result<Fate, ViewError> {
     match ctx.state.get::<RuleRow>(&row.key())? {
         Some(standing) if standing.expires_ms >= row.expires_ms => return Ok(Fate::Needless),
-        Some(standing) if standing.payer() == row.payer() => return store(ctx, policy, row, None),
-        _ if is_wider(&row.subject, 24, 64) => return store(ctx, policy, row, Some(Held::TooWide)),
+        Some(standing) if room::is_same(standing, &row) => return store(ctx, policy, row, None),
+        _ if is_wider(&row.subject, 24, 64) || row.subject.is_wildcard() => {
+            return store(ctx, policy, row, Some(Held::TooWide));
+        }
         _ => {}
     }
 
@@ -59,8 +61,9 @@ pub(crate) fn admit(
     let mut family = if row.subject.net().is_some() { "ipv4" } else { "other" };
     if let Some(site) = site_of(&row.subject) {
         let key = keys::budget(row.scope.as_str(), &policy.id, holders, site.value.as_str());
-        if ctx.state.get_or_default::<Budget>(&key)?.sum(ctx.now_ms) >= SITE_RULES_MAX {
-            if !ctx.in_force(row.scope.as_str())?.spares(&site) {
+        if ctx.spent(&key)? >= SITE_RULES_MAX {
+            // The withdrawal of an offer would not find a pending rule for another subject.
+            if row.origin == Origin::Policy && !ctx.in_force(row.scope.as_str())?.spares(&site) {
                 row.subject = site;
             }
             return store(ctx, policy, row, Some(Held::Crowded));
@@ -70,24 +73,16 @@ pub(crate) fn admit(
     }
 
     let key = keys::budget(row.scope.as_str(), &policy.id, holders, family);
-    let fate = if ctx.state.get_or_default::<Budget>(&key)?.sum(ctx.now_ms) < policy.max_blocks.into() {
+    let fate = if ctx.spent(&key)? < policy.max_blocks.into() {
         budgets.push(key);
         store(ctx, policy, row, None)?
     } else {
         store(ctx, policy, row, Some(Held::TooMany))?
     };
     if matches!(fate, Fate::Stored(_)) {
-        budgets.into_iter().try_for_each(|key| charge(ctx, key))?;
+        budgets.into_iter().try_for_each(|key| ctx.spend(key))?;
     }
     Ok(fate)
-}
-
-fn charge(ctx: &mut BlockContext<'_>, key: keys::Key) -> Result<(), ViewError> {
-    let mut budget: Budget = ctx.state.get_or_default(&key)?;
-    let before_ms = budget.end_ms();
-    budget.add(ctx.now_ms, ctx.now_ms);
-    ctx.move_due(&key, before_ms, budget.end_ms())?;
-    ctx.state.put(key, budget)
 }
 
 /// Stores an automatic rule if it has room. With `held`, the rule is pending.
@@ -97,6 +92,13 @@ pub(crate) fn store(
     mut row: RuleRow,
     held: Option<Held>,
 ) -> Result<Fate, ViewError> {
+    if held.is_some() && row.origin == Origin::Shared {
+        // Each further offer would otherwise propose an approved rule again.
+        let requested = keys::requested_rule(&row.subject, row.scope.as_str(), row.action.into());
+        if ctx.state.get::<RuleRow>(&requested)?.is_some() {
+            return Ok(Fate::Needless);
+        }
+    }
     let standing = ctx.state.get::<RuleRow>(&row.key())?.cloned();
     let earlier = ctx.state.get::<PendingRule>(&keys::pending(&row))?.cloned();
     let has_room = match (held, &earlier) {

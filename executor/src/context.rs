@@ -13,7 +13,8 @@ use cybermesh_model::history::ChangedRule;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Administrators, Conduct, Due, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms, keys,
+    Administrators, Budget, Conduct, Due, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms,
+    keys,
 };
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{View, ViewError};
@@ -23,6 +24,7 @@ use cybermesh_proto::consensus::Header;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::message::pb::event::v1::Tlp;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::{Blob, Text};
 use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, Protocol, TimeUs};
@@ -88,6 +90,14 @@ pub(crate) struct EventContext<'e> {
     pub(crate) producer: &'e Producer,
     /// The event's own time, but no later than now.
     pub(crate) at_ms: u64,
+}
+
+impl EventContext<'_> {
+    /// Returns whether the event must not reach other tenants, not even as an offer.
+    pub(crate) fn is_restricted(&self) -> bool {
+        let event = self.signed.event();
+        event.clearance > 0 || event.tlp() > Tlp::Green
+    }
 }
 
 /// The state and the pending output of the block being executed.
@@ -200,6 +210,25 @@ impl<'a> BlockContext<'a> {
     /// Returns the track record of a key.
     pub(crate) fn conduct(&mut self, producer: &Producer) -> Result<Conduct, ViewError> {
         self.state.get_or_default(&producer.conduct_key)
+    }
+
+    /// Returns the priority of the rules that no operator has requested.
+    pub(crate) fn automatic_priority(&self) -> Result<u16, ViewError> {
+        u16::try_from(self.parameters.automatic_priority).map_err(|_| ViewError::Bound("a priority"))
+    }
+
+    /// Returns how much of a budget is used.
+    pub(crate) fn spent(&mut self, budget: &[u8]) -> Result<u64, ViewError> {
+        Ok(self.state.get_or_default::<Budget>(budget)?.sum(self.now_ms))
+    }
+
+    /// Adds 1 to a budget.
+    pub(crate) fn spend(&mut self, key: Key) -> Result<(), ViewError> {
+        let mut budget: Budget = self.state.get_or_default(&key)?;
+        let before_ms = budget.end_ms();
+        budget.add(self.now_ms, self.now_ms);
+        self.move_due(&key, before_ms, budget.end_ms())?;
+        self.state.put(key, budget)
     }
 
     /// Moves the expiry of the row under `key` from one time to another. A new row has no `from_ms`, and a deleted one no `to_ms`.

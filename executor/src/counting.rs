@@ -134,7 +134,9 @@ impl Counting<'_> {
                 .get::<RuleRow>(&keys::rule(subject, tenant, Origin::Policy, action.into()))?
                 .is_some(),
             Some(Held::Shadow) => true,
-            Some(_) => !pending::with_rules(ctx, subject, tenant, action)?.is_empty(),
+            Some(_) => pending::with_rules(ctx, subject, tenant, action)?
+                .iter()
+                .any(|found| found.rule.origin != Origin::Shared),
         })
     }
 
@@ -145,6 +147,7 @@ impl Counting<'_> {
         let ages_from_ms = needed_ms.saturating_sub(ctx.parameters.half_life_ms.saturating_mul(HALVINGS_MAX));
         subject::change(ctx, self.place, |row| {
             row.ages_from_ms = row.ages_from_ms.max(ages_from_ms).max(counter.until_ms);
+            row.is_restricted |= self.input.is_restricted();
             row.counters
                 .retain(|other| other.id != counter.id && self.in_force.counted_by(other.id).is_some());
             row.counters.insert(row.counters.partition_point(|other| other.id < counter.id), counter);
@@ -169,7 +172,7 @@ impl Counting<'_> {
         let mut strongest = entries.clone();
         strongest.sort_by_key(|entry| Reverse(entry.weight_at(ctx.now_ms, &ctx.parameters)));
         let payer = strongest.first().map_or(offence.main_key, |entry| entry.kid);
-        let holders = Vec::from_iter([payer].into_iter().chain(strongest.get(1).map(|entry| entry.kid)));
+        let holders = Vec::from_iter([payer.0].into_iter().chain(strongest.get(1).map(|entry| entry.kid.0)));
 
         let others =
             entries.iter().filter(|entry| entry.event != input.id).map(|entry| (entry.event, entry.kid));
@@ -189,15 +192,15 @@ impl Counting<'_> {
             cited: u8::try_from(events.len()).map_err(|_| ViewError::Bound("a rule's events"))?,
             keys: List::new(signers.iter().chain(counted).copied().collect())
                 .ok_or(ViewError::Bound("a rule's keys"))?,
-            payer,
+            payer: Some(payer),
+            partners: List::default(),
         };
         let row = RuleRow {
             subject: input.subject.clone(),
             origin: Origin::Policy,
             action: found.action(),
             scope: input.producer.tenant.clone().widen(),
-            priority: u16::try_from(ctx.parameters.automatic_priority)
-                .map_err(|_| ViewError::Bound("a priority"))?,
+            priority: ctx.automatic_priority()?,
             made_ms: ctx.now_ms,
             expires_ms: offence.until_ms,
             reason: Blob::default(),
@@ -205,6 +208,8 @@ impl Counting<'_> {
             by: None,
             height: ctx.height,
             cause: Some(cause),
+            list: None,
+            is_shareable: subject::is_shareable(ctx, self.place, input),
         };
 
         let fate = match held {

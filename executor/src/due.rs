@@ -1,12 +1,12 @@
-//! Deletes the rules, pending rules, markers and budgets whose time is over.
+//! Deletes the rules, pending rules, markers, budgets and offers whose time is over, and settles changed offers.
 
 use cybermesh_model::history::{ChangeKind, ChangedRule};
-use cybermesh_model::rows::{Budget, Due, PendingRule, RuleRow, Space, keys};
+use cybermesh_model::rows::{Budget, Due, Offer, PendingRule, RuleRow, Space, keys};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
 
 use crate::context::BlockContext;
-use crate::{command, pending, rule};
+use crate::{command, pending, rule, shared};
 
 /// Handles the due entries after `ctx.settled_ms`, oldest first.
 pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
@@ -32,6 +32,8 @@ fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
     match Space::of(key) {
         Some(Space::Markers) => command::expire(ctx, key),
         Some(Space::Budgets) => ctx.state.delete::<Budget>(key.to_vec()),
+        Some(Space::Offers) => ctx.state.delete::<Offer>(key.to_vec()),
+        Some(Space::Subjects) => shared::settle(ctx, key),
         Some(Space::Pending) => {
             let found = ctx.state.get_required::<PendingRule>(key)?.clone();
             ctx.changed_rules.push(ChangedRule::new(ChangeKind::Expired, &found.rule, Some(found.held)));

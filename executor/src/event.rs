@@ -8,7 +8,7 @@ use cybermesh_model::history::{self, Person};
 use cybermesh_model::rows::{Key, KeyListRow, KeyRow, RuleAction, Space, Terms, keys};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::event_type::{is_evidence, is_exempt, is_reserved};
+use cybermesh_proto::event_type::{is_evidence, is_exempt, is_unnumbered};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::planted::{Fault, planted};
@@ -92,7 +92,7 @@ pub(crate) fn apply(
         Ok(sender) => sender,
         Err(code) => return Ok(code),
     };
-    if is_of_agent(signed) {
+    if is_unnumbered(&signed.event().r#type) {
         return agent::apply(ctx, signed);
     }
     match sender.claim(ctx, signed)? {
@@ -126,19 +126,13 @@ pub fn charged_bytes(signed: &SignedEvent, is_applied: bool) -> u64 {
     }
 }
 
-/// Returns whether an event is an enrolment or an acknowledgement. Such an event uses no sequence number, and has no
-/// record and no entry in a search.
-pub(crate) fn is_of_agent(signed: &SignedEvent) -> bool {
-    Role::of_event(&signed.event().r#type) == Role::Agent
-}
-
 /// Consumes the sequence number of an event that panicked, so that a redelivery counts as a duplicate.
 pub(crate) fn consume_seq(
     ctx: &mut BlockContext<'_>,
     sender: Option<&Sender>,
     signed: &SignedEvent,
 ) -> Result<(), ViewError> {
-    if !is_of_agent(signed)
+    if !is_unnumbered(&signed.event().r#type)
         && let Ok(sender) = authorize(sender, signed)
     {
         sender.claim(ctx, signed)?;
@@ -212,9 +206,11 @@ fn kind_of(event_type: &str) -> Option<EventKind> {
         "Rule.Allow.v1" => EventKind::Request(Request::Make(RuleAction::Allow)),
         "Rule.Quarantine.v1" => EventKind::Request(Request::Make(RuleAction::Quarantine)),
         "Rule.Suspend.v1" => EventKind::Request(Request::Make(RuleAction::Suspend)),
+        "Rule.DenyList.v1" => EventKind::Request(Request::List(RuleAction::Deny)),
+        "Rule.AllowList.v1" => EventKind::Request(Request::List(RuleAction::Allow)),
         "Rule.Approve.v1" => EventKind::Request(Request::Approve),
         "Rule.Lift.v1" => EventKind::Request(Request::Lift),
-        other if is_reserved(other) || Role::of_event(other) == Role::Agent => return None,
+        other if is_exempt(other) => return None,
         other if is_evidence(other) => EventKind::Evidence,
         _ => EventKind::Finding,
     })

@@ -88,7 +88,7 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
 
 /// The spaces that a continued chain takes over unchanged. Their rows contain no height, epoch or outbound
 /// number that the executor reads.
-const UNCHANGED: [Space; 29] = [
+const UNCHANGED: [Space; 32] = [
     Space::Parameters,
     Space::KeyLists,
     Space::Conduct,
@@ -107,6 +107,8 @@ const UNCHANGED: [Space; 29] = [
     Space::Scopes,
     Space::Tickets,
     Space::Peers,
+    Space::Sources,
+    Space::SourceCounts,
     Space::AgentDue,
     Space::AgentClock,
     Space::Policies,
@@ -118,6 +120,7 @@ const UNCHANGED: [Space; 29] = [
     Space::Readers,
     Space::Markers,
     Space::Budgets,
+    Space::Offers,
 ];
 
 /// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`

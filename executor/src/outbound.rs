@@ -6,7 +6,7 @@
 
 use cybermesh_model::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::rows::{AgentRow, Heads, Logs, RuleRow, Space, keys};
+use cybermesh_model::rows::{AgentRow, Heads, Logs, Origin, RuleRow, Space, Watch, keys};
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{View, ViewError};
@@ -209,27 +209,38 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, ending: pb::R
         reason: String::from_utf8_lossy(row.reason.as_slice()).into_owned(),
         cause: row.cause.as_ref().map(Into::into),
         rests_on: row.rests_on.iter().map(|event| event.0.as_bytes().to_vec()).collect(),
+        list: row.list.as_ref().map(ToString::to_string).unwrap_or_default(),
         row_key: row.key(),
         row_value: if lifted { DELETED.to_vec() } else { encode_canonical(row) },
         nonce: ctx.record_nonce(),
     };
-    let key = key(row.scope.as_str(), row.subject.value.as_str());
+    // Every tenant sees which partitions grow. The hashes of one subject with 16 receivers would give the subject away.
+    let subject = if row.origin == Origin::Shared { "" } else { row.subject.value.as_str() };
+    let key = key(row.scope.as_str(), subject);
     let value = record.encode_to_vec();
     ctx.records.push(PendingRecord::Inline { topic: Topic::Policy, key, value });
 }
 
 /// Queues the record of an agent whose reachability has changed from `from`.
-pub(crate) fn emit_agent(ctx: &mut BlockContext<'_>, agent: &AgentRow, from: Reachability) {
-    let path = agent.peer.path.as_str();
-    let (row_key, row_value) = match (from, agent.reachability) {
-        (Reachability::Absent, _) => (keys::peer(&agent.ticket, path), encode_canonical(&agent.peer)),
-        (_, Reachability::Absent) => (keys::peer(&agent.ticket, path), DELETED.to_vec()),
+pub(crate) fn emit_agent(
+    ctx: &mut BlockContext<'_>,
+    watch: &Watch,
+    from: Reachability,
+    agent: Option<&AgentRow>,
+) {
+    let path = watch.path.as_str();
+    let (row_key, row_value) = match (agent, from, watch.reachability) {
+        (Some(agent), Reachability::Absent, _) => {
+            (keys::peer(&agent.ticket, path), encode_canonical(&agent.peer))
+        }
+        (Some(agent), _, Reachability::Absent) => (keys::peer(&agent.ticket, path), DELETED.to_vec()),
         _ => Default::default(),
     };
     let record = pb::AgentRecord {
         agent: path.into(),
         from: u8::from(from).into(),
-        to: u8::from(agent.reachability).into(),
+        to: u8::from(watch.reachability).into(),
+        is_source: agent.is_none(),
         at_ms: ctx.now_ms,
         row_key,
         row_value,

@@ -72,23 +72,17 @@ pub(crate) fn delete(ctx: &mut BlockContext<'_>, rule: &RuleRow) -> Result<(), V
     room::count(ctx, rule, Some(held), -1)
 }
 
-/// Returns the pending rules for one subject, scope and action: at most one of operators, and one of each policy.
+/// Returns the pending rules for one subject, scope and action: those of operators, of each policy and of each list.
 pub(crate) fn all(
     ctx: &mut BlockContext<'_>,
     subject: &Subject,
     scope: &str,
     action: RuleAction,
 ) -> Result<Vec<PendingRule>, ViewError> {
-    let (mut from, below) = keys::pending_rules(subject, scope, action.into());
-    let mut found = Vec::new();
-    while let Some(key) = ctx.state.first::<PendingRule>((&from, &below))? {
-        found.push(ctx.state.get_required::<PendingRule>(&key)?.clone());
-        from = keys::successor(&key);
-    }
-    Ok(found)
+    ctx.state.all(keys::pending_rules(subject, scope, action.into()))
 }
 
-/// Works like [`all`], and puts the rules in force first.
+/// Works like [`all`], but puts the rules in force first, and leaves out the lists.
 pub(crate) fn with_rules(
     ctx: &mut BlockContext<'_>,
     subject: &Subject,
@@ -96,11 +90,12 @@ pub(crate) fn with_rules(
     action: RuleAction,
 ) -> Result<Vec<Standing>, ViewError> {
     let mut found = Vec::new();
-    for origin in Origin::ALL {
+    for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
         let rule = ctx.state.get::<RuleRow>(&keys::rule(subject, scope, origin, action.into()))?;
         found.extend(rule.cloned().map(|rule| Standing { rule, held: None }));
     }
     found.extend(all(ctx, subject, scope, action)?.into_iter().map(Standing::from));
+    found.retain(|found| found.rule.origin != Origin::List);
     Ok(found)
 }
 

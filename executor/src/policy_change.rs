@@ -4,7 +4,7 @@
 
 use cybermesh_model::policy::{Policy, PolicyId};
 use cybermesh_model::rows::{
-    Held, Key, Mode, Origin, PendingRule, Policies, Review, Revision, RuleRow, Space, keys,
+    Held, Key, Mode, Offer, Origin, PendingRule, Policies, Review, Revision, RuleRow, Space, keys,
 };
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::ViewError;
@@ -18,7 +18,7 @@ use cybermesh_proto::{Code, ItemId};
 use crate::context::{ActionResult, BlockContext};
 use crate::pending::Standing;
 use crate::state::State;
-use crate::{registry, verdict};
+use crate::{offer, registry, verdict};
 
 /// Writes the policies of height 0: the defaults, and one with the protected subjects of the genesis.
 pub(crate) fn put_first(state: &mut State<'_>, protected: &[Protected]) -> Result<(), ViewError> {
@@ -86,12 +86,13 @@ pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewEr
     Ok(ctx.state.get::<Review>(&keys::single(Space::Review))?.map(|_| now_ms))
 }
 
-/// Continues the review: first of all rules, and then of all pending rules.
+/// Continues the review: of all rules, then of all pending rules, and then of all offers.
 pub(crate) fn review(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     let Some(review) = ctx.state.get::<Review>(&keys::single(Space::Review))? else { return Ok(()) };
     let mut from = review.from.as_slice().to_vec();
     let (_, rules_end) = keys::whole_space(Space::Rules);
     let (pending, pending_end) = keys::whole_space(Space::Pending);
+    let (offers, offers_end) = keys::whole_space(Space::Offers);
     for _ in 0..ctx.protocol.reviews_max {
         let found = if let Some(key) = ctx.state.first::<RuleRow>((&from, &rules_end))? {
             from = keys::successor(&key);
@@ -99,16 +100,36 @@ pub(crate) fn review(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
         } else if let Some(key) = ctx.state.first::<PendingRule>(((&from).max(&pending), &pending_end))? {
             from = keys::successor(&key);
             ctx.state.get_required::<PendingRule>(&key)?.clone().into()
+        } else if let Some(key) = ctx.state.first::<Offer>(((&from).max(&offers), &offers_end))? {
+            from = keys::successor(&key);
+            review_offer(ctx, &key)?;
+            continue;
         } else {
             return ctx.state.delete::<Review>(keys::single(Space::Review));
         };
         match obsolete(ctx, &found)? {
             Some(RuleEnding::StolenKey) => verdict::take_back(ctx, &found, RuleEnding::StolenKey)?,
             Some(ending) => found.end(ctx, ending)?,
+            // Either side may have taken back its consent.
+            None if found.rule.origin == Origin::Shared => {
+                offer::queue(ctx, found.rule.scope.as_str(), &found.rule.subject)?
+            }
             None => {}
         }
     }
     review_from(ctx, from)
+}
+
+fn review_offer(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
+    let found = Standing { rule: ctx.state.get_required::<Offer>(key)?.rule.clone(), held: None };
+    if obsolete(ctx, &found)?.is_some() || is_by_thief(ctx, &found.rule)? {
+        offer::withdraw(ctx, found.rule.scope.as_str(), &found.rule.subject)?;
+    }
+    Ok(())
+}
+
+fn is_by_thief(ctx: &mut BlockContext<'_>, rule: &RuleRow) -> Result<bool, ViewError> {
+    rule.by.map_or(Ok(false), |kid| Ok(registry::row(ctx, &kid)?.stolen))
 }
 
 /// Returns why the policies or the keys no longer support a rule.
@@ -117,11 +138,11 @@ pub(crate) fn obsolete(
     Standing { rule, held }: &Standing,
 ) -> Result<Option<RuleEnding>, ViewError> {
     let in_force = ctx.in_force(tenant_of(rule.scope.as_str()))?;
-    let is_automatic = rule.origin == Origin::Policy;
-    let is_spared =
-        if is_automatic { in_force.spares(&rule.subject) } else { in_force.protects(&rule.subject) };
-    if is_spared && rule.action.blocks() {
+    if in_force.forbids(rule) {
         return Ok(Some(RuleEnding::Spared));
+    }
+    if rule.origin == Origin::List && is_by_thief(ctx, rule)? {
+        return Ok(Some(RuleEnding::StolenKey));
     }
 
     let Some(cause) = &rule.cause else { return Ok(None) };
@@ -135,5 +156,5 @@ pub(crate) fn obsolete(
     let running = in_force.find(&cause.policy).filter(|running| running.revision.mode == mode);
     let mut clauses = running.into_iter().flat_map(|running| &running.policy().clauses);
     let stands = clauses.any(|clause| clause.name == cause.clause && clause.action.has_trigger());
-    Ok((is_automatic && !stands).then_some(RuleEnding::ClauseGone))
+    Ok((rule.origin.is_automatic() && !stands).then_some(RuleEnding::ClauseGone))
 }

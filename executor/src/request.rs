@@ -1,8 +1,8 @@
-//! Applies operators' requests to make, approve and lift rules. See `docs/reference/effects.md`, section 7.
+//! Applies operators' requests to make, approve and lift rules, and to change lists. See `docs/reference/effects.md`, section 7.
 
 use cybermesh_model::history::{self, ChangeKind, ChangedRule, Person};
 use cybermesh_model::protected::is_wider;
-use cybermesh_model::rows::{Held, Origin, PendingRule, RuleAction, RuleRow};
+use cybermesh_model::rows::{Held, ListName, Origin, PendingRule, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Code;
@@ -16,12 +16,15 @@ use cybermesh_proto::scope::{Scope, is_tenant, tenant_of};
 use cybermesh_proto::wire::{Blob, List};
 
 use crate::context::{BlockContext, EventContext, ItemResult};
-use crate::{command, pending, policy_change, registry, room, rule, subject};
+use crate::pending::Standing;
+use crate::{command, offer, pending, policy_change, registry, room, rule, subject};
 
 /// What an event `Rule.*` asks for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Request {
     Make(RuleAction),
+    /// Sets or removes an entry of a list.
+    List(RuleAction),
     Approve,
     Lift,
 }
@@ -46,10 +49,12 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, kind: 
     };
 
     command::in_order(ctx, input, &sha256(&[&row.key()]), |ctx| match kind {
-        Request::Make(_) if row.action.blocks() && ctx.in_force(ALL_TENANTS)?.protects(&row.subject) => {
+        Request::List(_) if payload.ttl_ms == 0 => remove(ctx, &row, false),
+        Request::Make(_) | Request::List(_) if ctx.in_force(tenant_of(row.scope.as_str()))?.forbids(&row) => {
             Ok(Code::RuleProtected)
         }
         Request::Make(_) => make(ctx, row, false),
+        Request::List(_) => set_entry(ctx, row),
         Request::Approve => approve(ctx, input, &row, &payload),
         // Stolen keys must not free each other.
         Request::Lift if is_quarantined && (row.subject.producer().is_some() || !row.action.blocks()) => {
@@ -89,6 +94,30 @@ fn make(ctx: &mut BlockContext<'_>, row: RuleRow, is_approved: bool) -> ItemResu
     Ok(Code::EventApplied)
 }
 
+/// Adds an entry to its list, or renews it. A renewal needs no approval, so it must not end an `allow` early.
+/// The entry keeps its key, or a thief could renew the entries of others and end them by being revoked.
+fn set_entry(ctx: &mut BlockContext<'_>, row: RuleRow) -> ItemResult {
+    let Some(&RuleRow { expires_ms, height, by, .. }) = ctx.state.get::<RuleRow>(&row.key())? else {
+        return make(ctx, row, false);
+    };
+    rule::put(ctx, &RuleRow { expires_ms: expires_ms.max(row.expires_ms), height, by, ..row })?;
+    Ok(Code::EventApplied)
+}
+
+/// Removes an entry from its list, whether it is in force or pending.
+fn remove(ctx: &mut BlockContext<'_>, target: &RuleRow, is_approved: bool) -> ItemResult {
+    let mut all = Vec::new();
+    if let Some(rule) = ctx.state.get::<RuleRow>(&target.key())?.cloned() {
+        if rule.action == RuleAction::Allow && needs_approval(ctx, &rule) && !is_approved {
+            return propose(ctx, RuleRow { by: target.by, ..rule }, Held::Lift);
+        }
+        all.push(Standing { rule, held: None });
+    }
+    all.extend(ctx.state.get::<PendingRule>(&keys::pending(target))?.cloned().map(Standing::from));
+    all.iter().try_for_each(|found| found.end(ctx, RuleEnding::Unlisted))?;
+    Ok(if all.is_empty() { Code::RuleUnknown } else { Code::EventApplied })
+}
+
 /// Approves the pending rule that the request names.
 fn approve(
     ctx: &mut BlockContext<'_>,
@@ -126,14 +155,17 @@ fn approve(
 }
 
 /// Carries out an approved lift, or turns an approved pending rule into an operator's rule, whose lifetime begins now.
+/// An entry stays in its list.
 fn carry_out(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, found: &PendingRule) -> ItemResult {
+    let is_entry = found.rule.origin == Origin::List;
     if found.held == Held::Lift {
-        return lift(ctx, &found.rule, false);
+        return if is_entry { remove(ctx, &found.rule, true) } else { lift(ctx, &found.rule, false) };
     }
     let proposer = found.rule.by;
     let lifetime_ms = found.rule.expires_ms.saturating_sub(found.rule.made_ms);
     let row = RuleRow {
-        origin: Origin::Requested,
+        origin: if is_entry { Origin::List } else { Origin::Requested },
+        is_shareable: found.rule.is_shareable && !input.is_restricted(),
         made_ms: ctx.now_ms,
         expires_ms: ctx.now_ms.saturating_add(lifetime_ms.min(ctx.parameters.requested_ttl_max_ms)),
         rests_on: List::truncated(found.rule.rests_on.iter().copied().chain([input.id])),
@@ -148,12 +180,13 @@ fn carry_out(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, found: &Pendi
     Ok(code)
 }
 
-/// Lifts the rules and pending rules of every origin. A quarantined operator lifts only the automatic ones.
+/// Lifts the rules and pending rules of every origin but lists, and withdraws the offer. A quarantined operator lifts only the automatic ones.
 fn lift(ctx: &mut BlockContext<'_>, target: &RuleRow, is_quarantined: bool) -> ItemResult {
     let scope = target.scope.as_str();
     let mut all = pending::with_rules(ctx, &target.subject, scope, target.action)?;
-    all.retain(|found| !is_quarantined || found.rule.origin == Origin::Policy);
-    if all.is_empty() {
+    all.retain(|found| !is_quarantined || found.rule.origin.is_automatic());
+    let was_offered = target.action == RuleAction::Deny && offer::withdraw(ctx, scope, &target.subject)?;
+    if all.is_empty() && !was_offered {
         return Ok(if is_quarantined { Code::ProducerQuarantined } else { Code::RuleUnknown });
     }
     for mut found in all {
@@ -167,10 +200,25 @@ fn lift(ctx: &mut BlockContext<'_>, target: &RuleRow, is_quarantined: bool) -> I
         subject::change(ctx, place, |row| {
             row.entries.clear();
             row.counters.clear();
+            row.is_restricted = false;
             row.counts_from_ms = now_ms;
         });
     }
     Ok(Code::EventApplied)
+}
+
+/// Returns the payload, if it has the fields of its kind of request.
+fn read(input: &EventContext<'_>, kind: Request) -> Option<RuleRequest> {
+    let event = input.signed.event();
+    let request = rule_request(&event.payload, matches!(kind, Request::Approve | Request::Lift)).ok()?;
+    let is_plain = event.content_type == RULE_REQUEST_TYPE && event.encryption.is_none();
+    let has_valid_list = match kind {
+        // An entry for all tenants would pass over the `never_block` of each.
+        Request::List(_) => !request.list.is_empty() && request.scope != ALL_TENANTS,
+        _ => request.list.is_empty(),
+    };
+    (is_plain && has_valid_list && request.pending.is_empty() != (kind == Request::Approve))
+        .then_some(request)
 }
 
 /// Checks the form of a request.
@@ -180,14 +228,10 @@ fn validate(
     kind: Request,
 ) -> Result<Result<Valid, Code>, ViewError> {
     let operator = input.producer;
-    let event = input.signed.event();
-    let is_plain = event.content_type == RULE_REQUEST_TYPE && event.encryption.is_none();
-    let request = match rule_request(&event.payload, !matches!(kind, Request::Make(_))) {
-        Ok(request) if is_plain && request.pending.is_empty() != (kind == Request::Approve) => request,
-        _ => return Ok(Err(Code::RuleRequest)),
-    };
+    let Some(request) = read(input, kind) else { return Ok(Err(Code::RuleRequest)) };
+    let is_entry = matches!(kind, Request::List(_));
     let action = match kind {
-        Request::Make(action) => Some(action),
+        Request::Make(action) | Request::List(action) => Some(action),
         _ => u8::try_from(request.action).ok().and_then(|action| RuleAction::try_from(action).ok()),
     };
     let scope = Scope::new(if request.scope.is_empty() { operator.tenant.as_str() } else { &request.scope });
@@ -204,12 +248,13 @@ fn validate(
         return Ok(Err(Code::RuleTenant));
     }
     let fits = match (action, input.subject.kind()) {
+        (_, subject) if is_entry => matches!(subject, Kind::Ip | Kind::Cidr | Kind::Host),
         (RuleAction::Suspend, _) => *input.subject == Subject::automatic_rules(),
         // Only a policy quarantines a key.
         (RuleAction::Quarantine, Kind::Producer) => !matches!(kind, Request::Make(_)),
         (_, subject) => subject.takes_rules(),
     };
-    let row = RuleRow {
+    let mut row = RuleRow {
         subject: input.subject.clone(),
         origin: Origin::Requested,
         action,
@@ -222,6 +267,17 @@ fn validate(
         by: Some(operator.kid),
         height: ctx.height,
         cause: None,
+        list: None,
+        is_shareable: false,
     };
+    if is_entry {
+        row.origin = Origin::List;
+        row.priority = ctx.automatic_priority()?;
+        row.list = Some(ListName::new(&request.list).ok_or(ViewError::Bound("a list's name"))?);
+    } else {
+        let place = subject::place(ctx, tenant_of(row.scope.as_str()), input.subject)?;
+        let attacker = subject::place(ctx, tenant_of(row.scope.as_str()), &input.subject.of_attacker())?;
+        row.is_shareable = [place, attacker].iter().all(|place| subject::is_shareable(ctx, *place, input));
+    }
     Ok(if fits { Ok(Valid { payload: request, row }) } else { Err(Code::RuleSubject) })
 }

@@ -14,7 +14,7 @@ use cybermesh_proto::message::pb::control::v1::RuleEnding;
 use cybermesh_proto::wire::List;
 
 use crate::context::BlockContext;
-use crate::{outbound, room};
+use crate::{offer, outbound, room};
 
 /// The kind of an audited change.
 #[derive(Clone, Copy)]
@@ -38,6 +38,7 @@ pub(crate) fn put(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<(), ViewE
     ctx.state.put(key, row.clone())?;
     audit(ctx, row, Change::Made);
     outbound::emit_rule(ctx, row, RuleEnding::Unspecified);
+    offer::follow(ctx, row)?;
     update_quarantine(ctx, row)
 }
 

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
     Activity, Administrators, AgentClock, AgentDue, AgentRow, Budget, Chunk, Conduct, Due, EpochRow, Heads,
-    Key, KeyListRow, KeyPart, KeyRow, Logs, Marker, Marks, Offense, Peer, PendingRule, Policies,
+    Key, KeyListRow, KeyPart, KeyRow, Logs, Marker, Marks, Offense, Offer, Peer, PendingRule, Policies,
     PrincipalRow, RecentRoots, Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row,
-    RuleCounts, RuleRow, ScopeRow, SeenTransaction, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine,
-    decode, keys,
+    RuleCounts, RuleRow, ScopeRow, SeenTransaction, SourceCount, SourceRow, Stream, Tenant, TicketRow, Usage,
+    ValidatorQuarantine, decode, keys,
 };
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::{Replaced, View, ViewError, Writes};
@@ -104,6 +104,8 @@ state! {
     tickets: TicketRow,
     agents: AgentRow,
     peers: Peer,
+    sources: SourceRow,
+    source_counts: SourceCount,
     agent_due: AgentDue,
     agent_clock: AgentClock,
     policies: Policies,
@@ -113,6 +115,7 @@ state! {
     pending: PendingRule,
     markers: Marker,
     budgets: Budget,
+    offers: Offer,
     review: Review,
     readers: Reader,
 }
@@ -192,6 +195,19 @@ impl State<'_> {
     {
         let (view, table) = self.table();
         table.first(view, from, below)
+    }
+
+    /// Returns the rows of a range that the caller knows to be short.
+    pub(crate) fn all<R: Row>(&mut self, (mut from, below): keys::Bounds) -> Result<Vec<R>, ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let mut rows = Vec::new();
+        while let Some(key) = self.first::<R>((&from, &below))? {
+            rows.push(self.get_required::<R>(&key)?.clone());
+            from = keys::successor(&key);
+        }
+        Ok(rows)
     }
 
     /// Returns the current parameters.

@@ -24,6 +24,11 @@ pub(crate) fn entries<'c>(ctx: &'c BlockContext<'_>, place: Place) -> &'c [Entry
     ctx.state.subjects.at(place).map_or(&[], |row| &row.entries)
 }
 
+/// Returns whether a rule that this event causes may be offered to partners.
+pub(crate) fn is_shareable(ctx: &BlockContext<'_>, place: Place, input: &EventContext<'_>) -> bool {
+    !input.is_restricted() && ctx.state.subjects.at(place).is_none_or(|row| !row.is_restricted)
+}
+
 /// Changes a row, and creates it if it is missing.
 pub(crate) fn change(ctx: &mut BlockContext<'_>, place: Place, change: impl FnOnce(&mut SubjectRow)) {
     ctx.state.subjects.update(place, |row| {
@@ -67,7 +72,10 @@ pub(crate) fn add(
     let empty = SubjectRow::default();
     let row = ctx.state.subjects.at(place).unwrap_or(&empty);
     if let Some(entries) = row.entries_with(finding, own, ctx.now_ms, &ctx.parameters) {
-        change(ctx, place, |row| row.entries = entries);
+        change(ctx, place, |row| {
+            row.entries = entries;
+            row.is_restricted |= input.is_restricted();
+        });
     }
 }
 

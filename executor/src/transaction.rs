@@ -6,6 +6,7 @@
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::LogState;
+use cybermesh_proto::event_type::is_unnumbered;
 use cybermesh_proto::merkle::{leaf_hash_of, root_of};
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::receipt::TxLeaf;
@@ -84,7 +85,7 @@ fn execute(
         Some(code) => code,
         None => record_fault(ctx, sender, transaction)?,
     };
-    if transaction.bundled_event().is_some_and(|decoded| !event::is_of_agent(decoded.signed)) {
+    if transaction.bundled_event().is_some_and(|decoded| !is_unnumbered(&decoded.signed.event().r#type)) {
         let index = ctx.index;
         ctx.records.extend(event::topics(code).iter().map(|&topic| PendingRecord::Item { topic, index }));
     }
@@ -122,7 +123,7 @@ fn leaf_hash(&Outcome { transaction, code, index, author }: &Outcome<'_>) -> Dig
 fn search_keys(transaction: Transaction<'_>, code: Code) -> Option<SearchKeys> {
     let decoded = transaction.event?;
     match &transaction.item.content {
-        Content::Bundle(_) if event::is_of_agent(decoded.signed) => None,
+        Content::Bundle(_) if is_unnumbered(&decoded.signed.event().r#type) => None,
         Content::Bundle(_) if code.class() == Class::Final && code != Code::EventSeqUsed => {
             Some(search_keys_of_event(decoded, None))
         }

@@ -3,7 +3,7 @@
 //! The state knows an event only while a row cites it. A second verdict therefore finds nothing, and changes nothing.
 
 use cybermesh_model::protected::site_of;
-use cybermesh_model::rows::{Conduct, Held, ProducerId, RuleAction, keys};
+use cybermesh_model::rows::{Conduct, Held, Offer, ProducerId, RuleAction, keys};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
@@ -11,7 +11,7 @@ use cybermesh_proto::{Code, Digest, ItemId};
 
 use crate::context::{BlockContext, EventContext, ItemResult};
 use crate::pending::Standing;
-use crate::{command, pending, subject};
+use crate::{command, offer, pending, subject};
 
 const URN: &str = "urn:cybermesh:event:";
 
@@ -54,7 +54,10 @@ fn judge(
     citing.retain(|found| found.rule.key_of_cited(event).is_some());
     let place = subject::place(ctx, analyst.tenant, input.subject)?;
     let entry = subject::entries(ctx, place).iter().find(|entry| entry.event == event).copied();
-    let signer = entry.map(|entry| entry.kid).or_else(|| citing.first()?.rule.key_of_cited(event));
+    let offer = ctx.state.get::<Offer>(&keys::offer(analyst.tenant, input.subject))?;
+    let offered = offer.and_then(|offer| offer.rule.key_of_cited(event));
+    let signer =
+        entry.map(|entry| entry.kid).or_else(|| citing.first()?.rule.key_of_cited(event)).or(offered);
     if signer == Some(analyst.kid) {
         return Ok(Code::VerdictOwn);
     }
@@ -66,6 +69,9 @@ fn judge(
     }
     let Some(kid) = signer else { return Ok(Code::VerdictRecorded) };
 
+    if offered.is_some() {
+        offer::withdraw(ctx, analyst.tenant, input.subject)?;
+    }
     if entry.is_some() {
         subject::change(ctx, place, |row| row.entries.retain(|entry| entry.event != event));
     }
@@ -86,6 +92,9 @@ pub(crate) fn take_back(
 ) -> Result<(), ViewError> {
     found.end(ctx, ending)?;
     let Standing { rule, held } = found;
+    if held.is_none() && rule.action == RuleAction::Deny && rule.cause.is_some() {
+        offer::withdraw(ctx, rule.scope.as_str(), &rule.subject)?;
+    }
     let place = subject::place(ctx, rule.scope.as_str(), &rule.subject)?;
     let (Some(cause), Some(_)) = (&rule.cause, ctx.state.subjects.at(place)) else { return Ok(()) };
 

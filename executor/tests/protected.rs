@@ -37,11 +37,11 @@ fn special_purpose_addresses_are_protected() {
 #[test]
 fn very_wide_prefixes_are_protected() {
     let none = protecting(&[]);
-    assert_covers(&none, &["0.0.0.0/0", "16.0.0.0/7", "64.0.0.0/4", "::/0", "2001:db0::/31", "4000::/3"]);
-    assert_not_covered(&none, &["16.0.0.0/8", "64.0.0.0/9", "2001:db8::/32", "4000::/32"]);
+    assert_covers(&none, &["0.0.0.0/0", "16.0.0.0/7", "64.0.0.0/4", "::/0", "2001:c00::/23", "4000::/3"]);
+    assert_not_covered(&none, &["16.0.0.0/8", "64.0.0.0/9", "2001:db8::/29", "4000::/24"]);
     // These prefixes embed 16.0.0.0/7 or a part of it.
-    assert_covers(&none, &["64:ff9b::1000:0/103", "::1000:0/103", "2002:1000::/23", "2002:1000::/31"]);
-    assert_not_covered(&none, &["64:ff9b::1000:0/104", "::1000:0/104", "2002:1000::/32"]);
+    assert_covers(&none, &["64:ff9b::1000:0/103", "::1000:0/103", "2002:1000::/23"]);
+    assert_not_covered(&none, &["64:ff9b::1000:0/104", "::1000:0/104", "2002:1000::/24"]);
 }
 
 #[test]
@@ -102,6 +102,18 @@ fn ipv6_prefix_containing_an_embedding_protects_all_of_ipv4() {
 }
 
 #[test]
+fn wildcard_above_a_protected_name_and_name_below_a_protected_wildcard_are_protected() {
+    let protected = protecting(&[("host", "vault.a.example"), ("host", "*.cdn.b.example")]);
+    let covers = |name: &str| protected.covers(&Subject::parse("host", name).unwrap());
+    for name in ["*.a.example", "*.b.example", "*.cdn.b.example", "*.x.cdn.b.example", "y.x.cdn.b.example"] {
+        assert!(covers(name), "{name} is not protected");
+    }
+    for name in ["a.example", "*.vault.a.example", "cdn.b.example", "xcdn.b.example", "*.dn.b.example"] {
+        assert!(!covers(name), "{name} is protected");
+    }
+}
+
+#[test]
 fn validators_are_protected_and_other_subjects_by_name() {
     let protected =
         protecting(&[("user", "root"), ("host", "zz"), ("host", "Gateway.example."), ("host", "192.0.2.5")]);
@@ -139,7 +151,7 @@ fn prefix() -> impl Strategy<Value = (u128, u8)> {
         (0..16_u128).prop_map(|low| 0x2001_0db8_u128 << 96 | low << 90),
         any::<u128>(),
     ];
-    (address, prop_oneof![Just(128_u8), 96..=128_u8, 28..=48_u8, 0..=128_u8])
+    (address, prop_oneof![Just(128_u8), 96..=128_u8, 20..=48_u8, 0..=128_u8])
 }
 
 fn text((bits, length): (u128, u8)) -> String {
@@ -188,7 +200,7 @@ proptest! {
         let six = [(0, 128), (1, 128), (0xfe80 << 112, 10), (0xff00 << 112, 8)];
         let all = entries.iter().copied().chain(always).chain(six).flat_map(|(bits, length)| all_spellings(bits, length));
         let all: Vec<_> = all.collect();
-        let wide = asked.1 < 32 || ipv4(asked.0, asked.1).is_some_and(|(_, length)| length < 8);
+        let wide = asked.1 < 24 || ipv4(asked.0, asked.1).is_some_and(|(_, length)| length < 8);
         let met = all_spellings(asked.0, asked.1).iter().any(|one| all.iter().any(|other| overlap(*one, *other)));
         prop_assert_eq!(covers(&listed, &text(asked)), wide || met);
     }

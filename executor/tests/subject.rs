@@ -119,6 +119,25 @@ fn hosts_are_normalized() {
 }
 
 #[test]
+fn wildcard_is_one_star_before_at_least_two_labels() {
+    assert_normalized("host", &[("*.A.Example.", "host", "*.a.example")]);
+    assert_refused(
+        "host",
+        &["*", "*.", "*.example.", "*.*.a.example", "*a.b.example", "a.*.b.example", "*.0.2.1"],
+    );
+    assert!(!Subject::parse("user", "*.a.example").unwrap().is_wildcard());
+}
+
+#[test]
+fn attacker_is_the_64_of_an_ipv6_address_that_embeds_no_ipv4() {
+    let parse = |prefix: &str| Subject::parse("cidr", prefix).unwrap();
+    assert_eq!(parse("2001:db8:1:2::7/128").of_attacker(), parse("2001:db8:1:2::/64"));
+    for unchanged in ["192.0.2.1/32", "64:ff9b::192.0.2.1/128", "::192.0.2.1/128", "2001:db8::/112"] {
+        assert_eq!(parse(unchanged).of_attacker(), parse(unchanged));
+    }
+}
+
+#[test]
 fn invalid_host_is_refused() {
     let label = "a".repeat(63);
     let too_long = format!("{label}.{label}.{label}.{}", "a".repeat(62));
@@ -210,6 +229,7 @@ fn value() -> impl Strategy<Value = String> {
         any::<u32>().prop_map(|low| format!("::ffff:{}", std::net::Ipv4Addr::from(low))),
         "[0-9a-fA-FxX:./ ]{0,24}",
         "[a-zA-Z0-9._-]{0,70}",
+        "[*][.][a-zA-Z.*]{0,12}",
         "[0-9a-fA-F]{64}",
         "\\PC{0,40}",
     ]

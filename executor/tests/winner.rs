@@ -24,6 +24,8 @@ fn rule(base: &Value, changes: &Value) -> RuleRow {
         by: None,
         height: Height::ZERO,
         cause: None,
+        list: changes["list"].as_str().and_then(Text::new),
+        is_shareable: false,
     }
 }
 
@@ -53,6 +55,9 @@ fn only_a_stronger_rule_with_another_action_overrides_a_planned_rule() {
     assert!(!overrides(&deny_100, 101, RuleAction::Allow));
     assert!(!overrides(&deny_100, 99, RuleAction::Deny));
     assert!(!overrides(&deny_100, 0, RuleAction::Suspend));
+
+    let listed = RuleRow { origin: Origin::List, action: RuleAction::Allow, ..deny_100 };
+    assert!(!overrides(&listed, 0, RuleAction::Deny));
 }
 
 #[test]
@@ -60,10 +65,20 @@ fn matching_rules_are_exactly_those_in_the_searched_key_ranges() {
     let prefixes =
         ["0.0.0.0/0", "192.0.2.0/24", "192.0.2.1/32", "192.0.3.0/24", "::/0", "::/64", "::/96", "::2/128"];
     let mut subjects = prefixes.map(|prefix| Subject::parse("cidr", prefix).unwrap()).to_vec();
-    subjects.extend(["example", "a.example"].map(|host| Subject::parse("host", host).unwrap()));
+    let hosts = [
+        "example",
+        "a.example",
+        "ba.example",
+        "*.a.example",
+        "b.a.example",
+        "*.b.a.example",
+        "c.b.a.example",
+    ];
+    subjects.extend(hosts.map(|host| Subject::parse("host", host).unwrap()));
     let base = rule(&vectors()["base"], &Value::Null);
     let mut rules: Vec<_> =
         subjects.iter().map(|subject| RuleRow { subject: subject.clone(), ..base.clone() }).collect();
+    rules.push(RuleRow { origin: Origin::List, list: Text::new("feed"), ..base.clone() });
     rules.push(RuleRow { subject: Subject::automatic_rules(), action: RuleAction::Suspend, ..base });
     for subject in &subjects {
         let ranges = keys::matching_rules("*", subject);
@@ -71,5 +86,14 @@ fn matching_rules_are_exactly_those_in_the_searched_key_ranges() {
             let is_found = ranges.iter().any(|(from, below)| (from..below).contains(&&rule.key()));
             assert_eq!(matches(rule, subject), is_found, "{:?} for {subject:?}", rule.subject);
         }
+    }
+}
+
+#[test]
+fn rules_match_the_subjects_of_the_vectors() {
+    let vectors = vectors();
+    for case in vectors["matches"].as_array().unwrap() {
+        let [found, asked] = ["rule", "subject"].map(|name| rule(&vectors["base"], &case[name]));
+        assert_eq!(case["matches"], matches(&found, &asked.subject), "{case}");
     }
 }

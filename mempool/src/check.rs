@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, Committee, Evidence, Item, ItemKind, LogReport};
 use cybermesh_proto::event::{Bundle, SignedEvent, Signer, verify_batch};
-use cybermesh_proto::event_type::{AGENT_ENFORCED, is_covered};
+use cybermesh_proto::event_type::{AGENT_ENFORCED, SOURCE_REPORT, is_unnumbered, may_sign};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
@@ -275,14 +275,14 @@ impl RegistryView<'_> {
         let first = bundle.first();
         let role = Role::of_event(&first.event().r#type);
         let max = self.protocol.agent_event_bytes_max;
-        if role == Role::Agent && first.event_bytes().len() > max {
+        if is_unnumbered(&first.event().r#type) && first.event_bytes().len() > max {
             return Err(refused(Code::EventTooLarge, format!("an agent's event has at most {max} bytes")));
         }
         let key = self.key(first.producer(), role)?;
         if purpose == Purpose::Admission {
-            let may_sign =
-                |signed: &SignedEvent| is_covered(key.types.iter().map(Text::as_str), &signed.event().r#type);
-            if let Some(signed) = bundle.events().iter().find(|signed| !may_sign(signed)) {
+            let is_allowed =
+                |signed: &SignedEvent| may_sign(key.types.iter().map(Text::as_str), &signed.event().r#type);
+            if let Some(signed) = bundle.events().iter().find(|signed| !is_allowed(signed)) {
                 return Err(at_event(refused(Code::AuthzDenyType, "the key may not sign this type"), signed));
             }
             let event = first.event();
@@ -324,11 +324,12 @@ impl RegistryView<'_> {
         }
         let (tenant, kid) = (key.tenant.clone(), bundle.seal().producer());
         // Blocks without events still count as time, so deferred acknowledgements would make every agent unreachable.
-        let (lane, owner) = if bundle.first().event().r#type == AGENT_ENFORCED {
-            (Lane::System, Owner::Agent(tenant, kid))
-        } else {
-            (lane, Owner::Key(tenant, kid))
-        };
+        let (lane, owner) =
+            if matches!(bundle.first().event().r#type.as_str(), AGENT_ENFORCED | SOURCE_REPORT) {
+                (Lane::System, Owner::Agent(tenant, kid))
+            } else {
+                (lane, Owner::Key(tenant, kid))
+            };
         Ok(ItemInfo {
             has_custody,
             ..ItemInfo::new(bundle.id(), lane, owner, self.reg, self.protocol.version)

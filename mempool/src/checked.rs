@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cybermesh_model::rows::{Key, Usage};
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Item, ItemKind, Signed};
 use cybermesh_proto::event::{Bundle, SignedEvent};
-use cybermesh_proto::genesis::Role;
+use cybermesh_proto::event_type::is_unnumbered;
 use cybermesh_proto::wire::{Bytes, List, encode_canonical};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, Kid, Refusal, ValidatorIndex};
 
@@ -17,7 +17,7 @@ use crate::rules::{Size, bytes};
 /// items have separate batches, so that they can be ordered while events cannot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lane {
-    /// Governance, evidence, reports, and the acknowledgements of agents.
+    /// Governance, evidence, reports, and the signs of life of agents and sources.
     System,
     /// Severity 5 (critical) and 6 (fatal).
     Critical,
@@ -126,7 +126,7 @@ pub(crate) struct Charge {
 pub(crate) enum Owner {
     /// A registered key, with its tenant.
     Key(Arc<str>, Kid),
-    /// The key of an agent, with its tenant.
+    /// The key of an agent or of a reporting source, with its tenant.
     Agent(Arc<str>, Kid),
     /// The administrators together.
     Administrators,
@@ -183,11 +183,11 @@ impl CheckedItem {
         self.0.info.lane
     }
 
-    /// Returns the event, if the item is an enrolment or an acknowledgement.
+    /// Returns the event, if the item is an enrolment, an acknowledgement or a source's report.
     #[must_use]
     pub fn agent_event(&self) -> Option<&SignedEvent> {
         let first = self.item().bundle().map(Bundle::first);
-        first.filter(|signed| Role::of_event(&signed.event().r#type) == Role::Agent)
+        first.filter(|signed| is_unnumbered(&signed.event().r#type))
     }
 
     /// Names the event at `index` in a refusal, if the item is a bundle.

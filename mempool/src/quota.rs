@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_proto::consensus::{BatchHeader, BatchRef};
+use cybermesh_proto::event_type::SOURCE_REPORT;
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Kid, Refusal, ValidatorIndex};
@@ -64,6 +65,8 @@ const SYSTEM_BYTES_MIN: u64 = 16 * 1024;
 /// The reports of one validator and the evidence against it may use 80 KiB: four or five items. Further
 /// items add nothing, and a Byzantine validator can cause any number of them.
 const VALIDATOR_BYTES_MAX: u64 = 80 * 1024;
+/// The undecided reports of one key may use 256 KiB: about 64 items. The state limits its sources only once they are decided.
+const REPORTS_BYTES_MAX: u64 = 256 * 1024;
 /// A ticket may have 256 undecided enrolments. The state limits its count only once they are decided.
 const ENROLMENTS_MAX: u64 = 256;
 
@@ -79,8 +82,8 @@ pub(crate) struct Quota {
     lanes: BTreeMap<Lane, u64>,
     owners: BTreeMap<Owner, u64>,
     tenants: BTreeMap<Arc<str>, u64>,
-    /// The number of items of each ticket and each agent.
-    agent_events: BTreeMap<Kid, u64>,
+    /// The number of items of each ticket, each agent and each source.
+    agent_events: BTreeMap<(Kid, Option<String>), u64>,
     pub(crate) undecided: Undecided,
 }
 
@@ -88,6 +91,13 @@ pub(crate) struct Quota {
 fn cost(item: &CheckedItem) -> u64 {
     let least = if matches!(item.info().owner, Owner::Validator(..)) { SYSTEM_BYTES_MIN } else { 0 };
     item.bytes().max(least).saturating_add(item.size().transactions.saturating_mul(TRANSACTION_OVERHEAD))
+}
+
+/// Returns the key of an unnumbered event, with the name of its source if it is a report.
+fn sender(item: &CheckedItem) -> Option<(Kid, Option<String>)> {
+    let signed = item.agent_event()?;
+    let event = signed.event();
+    Some((signed.producer(), (event.r#type == SOURCE_REPORT).then(|| event.entity_value.clone())))
 }
 
 impl Quota {
@@ -111,7 +121,8 @@ impl Quota {
         let owner = self.owners.get(&info.owner).copied().unwrap_or(0).saturating_add(cost);
         let share = match &info.owner {
             Owner::Validator(..) => free.min(VALIDATOR_BYTES_MAX),
-            Owner::Key(..) | Owner::Agent(..) | Owner::Administrators => free,
+            Owner::Agent(..) => free.min(REPORTS_BYTES_MAX),
+            Owner::Key(..) | Owner::Administrators => free,
         };
         if owner > share {
             return Err(Refusal::new(
@@ -129,13 +140,13 @@ impl Quota {
         Ok(())
     }
 
-    /// Limits the events of tickets and agents, which no window of sequence numbers limits.
+    /// Limits the events of tickets, agents and sources, which no window of sequence numbers limits.
     fn check_count(&self, item: &CheckedItem) -> Result<(), Refusal> {
-        let count = item.agent_event().and_then(|signed| self.agent_events.get(&signed.producer()));
+        let count = sender(item).and_then(|sender| self.agent_events.get(&sender));
         match (&item.info().owner, count) {
             (Owner::Agent(..), Some(_)) => Err(Refusal::new(
                 Code::AgentTooOften,
-                "the agent's previous acknowledgement is not decided yet",
+                "the previous acknowledgement or report is not decided yet",
             )),
             (_, Some(ENROLMENTS_MAX..)) => {
                 let note = format!("the ticket has {ENROLMENTS_MAX} undecided enrolments");
@@ -153,8 +164,8 @@ impl Quota {
         if let Owner::Key(tenant, _) | Owner::Agent(tenant, _) = owner {
             add(&mut self.tenants, tenant, cost);
         }
-        if let Some(signed) = item.agent_event() {
-            add(&mut self.agent_events, &signed.producer(), 1);
+        if let Some(sender) = sender(item) {
+            add(&mut self.agent_events, &sender, 1);
         }
     }
 
@@ -166,8 +177,8 @@ impl Quota {
         if let Owner::Key(tenant, _) | Owner::Agent(tenant, _) = owner {
             subtract(&mut self.tenants, tenant, cost);
         }
-        if let Some(signed) = item.agent_event() {
-            subtract(&mut self.agent_events, &signed.producer(), 1);
+        if let Some(sender) = sender(item) {
+            subtract(&mut self.agent_events, &sender, 1);
         }
     }
 

@@ -5,7 +5,7 @@ use cybermesh_effects::system_items::parameters;
 use cybermesh_effects::{Account, BEGIN_MS};
 use cybermesh_mempool::{Admission, BatchDraft, DiskSpace, Effect, Input, Lane};
 use cybermesh_proto::consensus::Item;
-use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
+use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL, SOURCE_REPORT};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::protocol::support_in_this_thread;
@@ -85,6 +85,28 @@ fn agent_has_one_undecided_acknowledgement_and_a_ticket_256_enrolments() {
         node.apply(&[&batch], Code::AgentApplied);
         assert_eq!(node.submit(item(most)), Admission::Accepted);
     }
+}
+
+#[test]
+fn each_source_of_any_producer_has_one_undecided_report_in_the_system_lane() {
+    let sensor = Account::new("sensor", "acme", Role::Producer, &["Scan.*"]);
+    let agent = account("agent", AGENT_ENFORCED);
+    let report = |name: &str, number: u64| {
+        let about = event(&sensor, 0, 1, BEGIN_MS + number, "source", name);
+        signed(&sensor, &Event { r#type: SOURCE_REPORT.into(), ..about })
+    };
+    let mut node = Node::new(&[&sensor, &agent]);
+    assert_eq!(
+        code(node.registry.check(agent_event(&agent, SOURCE_REPORT, 0, 1))),
+        Code::AuthnDenyUnknownKey
+    );
+    assert_eq!(node.registry.check(report("web/sshd", 0)).unwrap().lane(), Lane::System);
+    assert_eq!(node.submit(report("web/sshd", 0)), Admission::Accepted);
+    assert_eq!(node.submit(report("web/zeek", 0)), Admission::Accepted);
+    assert_eq!(refusal(node.submit(report("web/sshd", 1))), Some(Code::AgentTooOften));
+
+    let flood = (0..256).find_map(|number| refusal(node.submit(report(&format!("web/{number}"), 0))));
+    assert_eq!(flood, Some(Code::MempoolShare));
 }
 
 #[test]

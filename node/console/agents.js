@@ -161,7 +161,7 @@ function coverageState({ agent, state, at, failure }) {
   const remark = {
     pending: 'The agent has not acknowledged the rule yet.',
     uncertain: `The agent has ${plural(agent.last?.failed ?? 0, 'failure')}, and has not named all of them.`,
-    no_output: 'No output of the agent takes this kind of subject.',
+    no_output: 'No output of the agent takes this subject.',
     allowed: 'An allow rule wins.',
     suspended: 'A kill switch suspends the rule.',
   }[/** @type {string} */ (state)];

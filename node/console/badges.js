@@ -113,7 +113,7 @@ export function switchNotice(first, about = '') {
   const count = first.length;
   const describe = (/** @type {Rule} */ rule) => h('p', {},
     isolated(rule.scope === '*' ? 'All agents' : `The agents of ${scopeName(rule.scope)}`),
-    ` ignore automatic rules until ${clock(rule.expires_at, 'minutes')} (`, h('span', {}, reason(rule)), '). ',
+    ` ignore automatic rules and deny lists until ${clock(rule.expires_at, 'minutes')} (`, h('span', {}, reason(rule)), '). ',
     `The switch suspends ${rule.suspends === 0 ? 'no rule' : plural(rule.suspends, 'rule')}${about}.`);
   return count > 0 && h('div', { class: 'notice warning', 'data-key': 'switches' },
     h('p', {}, toned('warning', h('strong', {}, count === 1 ? 'A kill switch stands.' : `${number(count)} kill switches stand.`))),
@@ -134,7 +134,7 @@ export function actionCell({ action, scope, suspended_for = [] }) {
 export function rulesTable(rules) {
   const columns = ['Subject', 'Action', 'Scope', 'Priority', 'Until', 'Reason', 'Agents'];
   const rows = rules.map((rule) => tableRow(columns, [
-    rule.action === 'suspend' ? 'all automatic rules' : subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
+    rule.action === 'suspend' ? 'automatic rules and deny lists' : subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
     actionCell(rule),
     isolated(scopeName(rule.scope)),
     number(rule.priority),
@@ -142,6 +142,6 @@ export function rulesTable(rules) {
     [reason(rule), rule.title && note('Title of its event, reported by the node: ', isolated(rule.title))],
     (rule.action === 'deny' || rule.action === 'quarantine')
       && h('a', { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) }, 'coverage'),
-  ], [rule.kind, rule.value, rule.scope, rule.action, rule.origin].join(' ')));
+  ], [rule.kind, rule.value, rule.scope, rule.action, rule.origin, rule.list].join(' ')));
   return tableAround(columns, h('tbody', {}, rows));
 }

@@ -21,7 +21,7 @@ import { bytesFromBase64, loadVerifier } from './verifier.js';
 const HEARTBEAT_AGE_MS = 30_000;
 /** A page resolves at most 16 names and 16 findings, because each one costs a request. */
 const LOOKUPS_MAX = 16;
-/** A list shows the newest 1,000 rules, because a browser cannot lay out the 200,000 that a tenant may have. */
+/** A list shows the newest 1,000 rules, because a browser cannot lay out the 425,000 that a tenant may have. */
 const RULES_MAX = 1000;
 /** A full cache of names and findings is emptied. */
 const CACHED_MAX = 1024;

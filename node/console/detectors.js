@@ -18,10 +18,36 @@ const LOOKUPS_MAX = 16;
 /** A page has at most 1,000 keys. */
 const KEYS_MAX = 1000;
 const COLUMNS = ['Name', 'Tenant', 'State', 'Last event', 'Events', 'Per hour', 'Verdicts', 'Conduct', 'Quota'];
+const SOURCE_COLUMNS = ['Source', 'Detector', 'Tenant', 'State', 'Last report', 'Read', 'Filtered', 'Refused', 'Dropped', 'Lag'];
+const WORST_FIRST = ['unreachable', 'stale', 'behind', 'healthy'];
+
+/** Only a report shows that a detector lives now. @param {Entry} entry */
+function stateOf({ sources, events }) {
+  return WORST_FIRST.find((state) => sources.some((source) => source.state === state)) ?? (events === 0 ? 'silent' : 'active');
+}
+
+/** @param {string} state */
+function stateBadge(state) {
+  return toned(state === 'healthy' ? 'ok' : state === 'active' ? 'neutral' : 'warning', state);
+}
+
+/** @param {Entry} entry @returns {Content[][]} */
+function sourceRows({ name: owner, tenant, sources }) {
+  return sources.map(({ name, state, reported_at, read, filtered, refused, dropped, unread_age_ms }) => [
+    clipped(name), clipped(owner), clipped(tenant), nowrap(stateBadge(state)), nowrap(relative(reported_at)),
+    ...[read, filtered, refused, dropped].map((count) => number(count)),
+    unread_age_ms > 0 ? nowrap(duration(unread_age_ms)) : 'none',
+  ]);
+}
 
 /** @param {Entry} entry */
-function needsAttention({ quarantined, doubted, events, privileged }) {
-  return quarantined || doubted || (events === 0 && !privileged);
+function isPerson({ privileged, sources }) {
+  return privileged && sources.length === 0;
+}
+
+/** @param {Entry} entry */
+function needsAttention(entry) {
+  return entry.quarantined || entry.doubted || !(isPerson(entry) || ['healthy', 'active'].includes(stateOf(entry)));
 }
 
 /** @param {Entry} entry @returns {Content} */
@@ -34,7 +60,7 @@ function lastEvent({ last }) {
 function cells(entry, range, hours) {
   const { id, name, tenant, events, confirmed, refuted, false_positives, conduct_bp, quarantined, quota } = entry;
   const verdicts = [confirmed > 0 && `${number(confirmed)} confirmed`, refuted > 0 && `${number(refuted)} refuted`, false_positives > 0 && plural(false_positives, 'false positive')];
-  const state = events === 0 ? toned(entry.privileged ? 'neutral' : 'warning', 'silent') : toned('ok', 'active');
+  const state = isPerson(entry) ? toned('neutral', stateOf(entry)) : stateBadge(stateOf(entry));
   return [
     h('a', { href: href(['search'], { since: range.name, producer: id }) }, clipped(name)),
     clipped(tenant),
@@ -53,7 +79,7 @@ function conclusion(detectors, range) {
   const [total, open] = [detectors.length, detectors.filter(needsAttention).length];
   if (total === 0) return 'No detector is registered.';
   if (open === 0) return toned('ok', `${total === 1 ? 'The only detector has' : `All ${number(total)} detectors have`} reported ${range.label}.`);
-  return toned('warning', `${number(open)} of ${plural(total, 'detector')} ${open === 1 ? 'is' : 'are'} silent${detectors.some((one) => one.doubted) ? ' or doubted' : ''}${detectors.some((one) => one.quarantined) ? ' or in quarantine' : ''}.`);
+  return toned('warning', `${number(open)} of ${plural(total, 'detector')} ${open === 1 ? 'is' : 'are'} silent${detectors.some((one) => stateOf(one) === 'behind') ? ' or behind' : ''}${detectors.some((one) => one.doubted) ? ' or doubted' : ''}${detectors.some((one) => one.quarantined) ? ' or in quarantine' : ''}.`);
 }
 
 /** @param {View} view */
@@ -66,7 +92,7 @@ export function detectorsPage(view) {
     /** @type {DetectorList} */
     const list = await api.json('/v1/detectors', { ...filter, page_size: KEYS_MAX }, signal);
     /** @type {Entry[]} */
-    const entries = list.detectors.filter(({ ended }) => !ended).map((key) => ({ ...key, ...key.activity, last: key.activity.last_event_at ?? undefined }));
+    const entries = list.detectors.filter(({ ended, sources }) => !ended || sources.length > 0).map((key) => ({ ...key, ...key.activity, last: key.activity.last_event_at ?? undefined }));
     entries.sort((a, b) => Number(needsAttention(b)) - Number(needsAttention(a)) || Number(b.events) - Number(a.events));
     for (const entry of entries.filter(({ last }) => !last).slice(0, LOOKUPS_MAX)) {
       /** @type {EventList} */
@@ -76,16 +102,18 @@ export function detectorsPage(view) {
     const hours = Math.max(range.until - Math.max(range.since, msOf(list.as_of.complete_since ?? 0)), 1000) / HOUR_MS;
     const tableOf = (/** @type {Entry[]} */ rows, /** @type {string[]} */ columns) =>
       table(columns, rows.map((entry) => cells(entry, range, hours).slice(0, columns.length)));
-    const [detectors, people] = [entries.filter((one) => !one.privileged), entries.filter((one) => one.privileged)];
+    const [detectors, people] = [entries.filter((one) => !isPerson(one)), entries.filter(isPerson)];
+    const sources = detectors.flatMap(sourceRows);
     view.show(
       lead(conclusion(detectors, range),
         h('p', {}, `The page counts the events and verdicts ${range.label}. Conduct is the share of a key's rules of the last week that were not refuted. Fewer than 10 refuted rules do not count.`),
         partialNote(list),
         list.next_page_token && note(toned('warning', `The list has only ${plural(entries.length, 'key')}.`), ' ', h('code', {}, 'cybermesh producer list --all'), ' lists all.'),
         !list.verdicts_complete && note(toned('warning', 'Only the newest 200 verdicts are counted. Choose a shorter range.')),
-        reportedList([h('code', {}, 'cybermesh producer list'), ' proves keys, conduct and quotas.'])),
+        reportedList([h('code', {}, 'cybermesh producer list'), ' proves keys, sources, conduct and quotas.'])),
       rangeLinks(route, range),
       detectors.length > 0 && card('Detectors', tableOf(detectors, COLUMNS)),
+      sources.length > 0 && card('Sources', table(SOURCE_COLUMNS, sources)),
       people.length > 0 && card('Keys of analysts and operators', tableOf(people, COLUMNS.slice(0, COLUMNS.indexOf('Per hour')))));
   });
 }

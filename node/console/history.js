@@ -9,7 +9,7 @@ import { card, note, nowrap, refusalBox, table } from './parts.js';
 import { eventLink, subjectLink, tenantOf } from './routes.js';
 
 /** @import { Rule, RuleChange, RuleChangeList } from 'answers' */
-/** @typedef {Pick<Rule, 'kind' | 'value' | 'scope' | 'action' | 'origin'>} RuleKey */
+/** @typedef {Pick<Rule, 'kind' | 'value' | 'scope' | 'action' | 'origin' | 'list'>} RuleKey */
 /** @typedef {{rule: RuleKey, from: number, to: number}} Period A time in which a rule stood without a gap. */
 
 /** A card shows ten changes or pending rules. The command line has all of them. */
@@ -17,7 +17,7 @@ const ROWS_MAX = 10;
 
 /** @param {RuleKey} a @param {RuleKey} b */
 export function isSameRule(a, b) {
-  return a.kind === b.kind && a.value === b.value && a.scope === b.scope && a.action === b.action && a.origin === b.origin;
+  return a.kind === b.kind && a.value === b.value && a.scope === b.scope && a.action === b.action && a.origin === b.origin && a.list === b.list;
 }
 
 /** Joins each rule with its renewals, oldest period first. @param {RuleChange[]} changes Newest first. */
@@ -45,6 +45,13 @@ export function pendingCard(changes) {
     reportedList([h('code', {}, 'cybermesh rule list --pending'), ' proves all pending rules.']));
 }
 
+/** Names the author of a change that no person has signed. @param {RuleChange} changed */
+function author({ change, rule: { origin } }) {
+  if (change === 'lifted') return origin === 'shared' ? 'chain' : 'administrators';
+  if (origin === 'shared') return 'partners';
+  return origin === 'requested' ? 'chain' : origin;
+}
+
 /** @param {RuleChangeList | ApiError} history */
 export function historyCard(history) {
   if (history instanceof ApiError) return card('History', refusalBox(history));
@@ -53,7 +60,7 @@ export function historyCard(history) {
     nowrap(clock(one.time)),
     one.event ? eventLink(one.event, one.change) : one.change,
     [actionCell(one.rule), ' ', isolated(scopeName(one.rule.scope)), one.rule.kind === 'cidr' && note(isolated(one.rule.value)), one.held && note(isolated(`pending: ${one.held}`))],
-    isolated(one.by ?? (one.change === 'expired' ? '' : `the ${one.change === 'lifted' ? 'administrators' : one.rule.origin === 'requested' ? 'chain' : one.rule.origin}`)),
+    isolated(one.by ?? (one.change === 'expired' ? '' : `the ${author(one)}`)),
     reason({ ...one.rule, by: null }),
   ]);
   return card('History',

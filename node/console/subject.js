@@ -57,7 +57,7 @@ function conclusion(subject, tenant, past) {
       wider && `The rule covers ${effective.kind} ${effective.value}. `,
       `The rule dates from ${clock(effective.made_at)}, and ${msOf(effective.expires_at) > Date.now() ? 'expires' : 'expired'} ${relative(effective.expires_at)}. `,
       since < msOf(effective.made_at) && `The node reports renewals since ${clock(since)}. `,
-      effective.origin === 'policy' ? ['The cause is ', isolated(effective.reason), '.'] : 'An operator requested it.',
+      effective.origin !== 'requested' ? ['The cause is ', isolated(effective.reason), '.'] : 'An operator requested it.',
     ],
   ];
 }
@@ -138,13 +138,15 @@ function findingsCard({ findings, evidence }) {
 function commandsCard(subject) {
   const { findings, evidence } = subject;
   const rules = rulesOf(subject);
-  const caused = rules.find(({ cause }) => cause);
+  const caused = rules.find(({ cause, origin }) => cause && origin !== 'shared');
   // A verdict on an operator's request changes nothing.
   const isCited = (/** @type {Finding} */ { event }) => rules.some(({ origin, rests_on }) => origin === 'policy' && rests_on.includes(event));
   const refutable = [...new Set([...evidence.filter(isCited), ...findings])];
   return rules.length + refutable.length > 0 && card('If this is wrong',
     caused && [note(isolated(`End the block for ${scopeName(caused.scope)}, and mark its events as false positives:`)), takeBackCommand(caused)],
-    rules.slice(0, COMMANDS_MAX).map((rule) => [note(isolated(`Lift the ${rule.action} rule for ${scopeName(rule.scope)}:`)), liftCommand(rule)]),
+    rules.slice(0, COMMANDS_MAX).map((rule) => (rule.list
+      ? note(isolated(`A lift does not change the list ${rule.list}. Sync it without this entry, or override the entry with an operator's rule.`))
+      : [note(isolated(`Lift the ${rule.action} rule for ${scopeName(rule.scope)}:`)), liftCommand(rule)])),
     refutable.slice(0, COMMANDS_MAX).map((finding) => [note('Mark ', findingLink(finding), ' as a false positive:'), falsePositiveCommand(finding.event)]));
 }
 

@@ -15,10 +15,11 @@ use prost::Message as _;
 /// The stream of `cybermesh bench`.
 pub(crate) const BENCH_STREAM: u32 = u32::MAX;
 /// The stream of `cybermesh rule` and `cybermesh event judge`.
-pub(crate) const OPERATOR_STREAM: u32 = u32::MAX - 1;
+pub const OPERATOR_STREAM: u32 = u32::MAX - 1;
 
 /// The algorithms with which a producer signs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum SignatureMode {
     /// Ed25519 only, for producers registered with --ed25519-only.
     Ed25519,

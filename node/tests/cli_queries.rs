@@ -330,3 +330,23 @@ async fn tenant_with_a_slash_is_refused_with_the_reason() {
         assert!(error.contains("contains no `/`"), "{line}: {error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_is_not_compared_with_an_old_state() {
+    let mut node = Node::new();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let folder = folder(&endpoint.grpc, node.chain_id());
+    let here = folder.path();
+    write_key_file(&here.join("det-1.key"), &detector_keys(), "four words at least").unwrap();
+    cybermesh_service::files::create_private(&here.join("words"), b"four words at least").unwrap();
+    let line = "rule sync feed /dev/null --yes --key det-1.key --passphrase-file words";
+    let line = Vec::from_iter(line.split(' '));
+
+    node.decide(Vec::new());
+    let refused = run(here, &line).await;
+    assert_eq!(refused.status.code(), Some(3), "{refused:?}");
+
+    node.began_us = cybermesh_service::time::now_us();
+    node.decide(Vec::new());
+    answer(here, &line).await;
+}

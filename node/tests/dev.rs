@@ -12,11 +12,14 @@ mod four_commands;
 mod gateway_http;
 mod gateway_policies;
 mod gateway_secrets;
+mod lists;
 mod monitoring;
 mod pending_rules;
 mod person_commands;
 mod questions;
+mod resume;
 mod security_metrics;
+mod source_states;
 mod tokens;
 mod walkthrough;
 

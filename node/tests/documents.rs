@@ -13,6 +13,8 @@ use reader::{Block, Reader, blocks};
 const NOT_RUN: &[(&str, &str, &str)] = &[
     ("README.md", "make demo", "the targets compile the program, and `make nightly` runs the demo"),
     ("README.md", "make test", "the target runs this test's neighbours"),
+    ("docs/guides/lists.md", "cybermesh authz", "the block needs a CA; `dev::lists` has the same rights"),
+    ("docs/guides/lists.md", "apt-get install", "the block needs systemd and the internet"),
     ("docs/start.md", "docker compose up", "the test of the three main uses has the same commands"),
     ("docs/start.md", "export CYBERMESH_HOME", "the block needs the cluster of `docker compose up`"),
     (
@@ -107,6 +109,11 @@ mod pages {
     #[test]
     fn guide_enforces_rules() {
         follow("docs/guides/agent.md");
+    }
+
+    #[test]
+    fn guide_imports_a_list() {
+        follow("docs/guides/lists.md");
     }
 
     #[test]

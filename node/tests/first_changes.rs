@@ -75,6 +75,7 @@ fn new_chain_gets_its_policies_and_logs_a_refused_change_as_an_error() {
         let mut failed = log.lines().filter(|line| line.contains("first_change_failed"));
         if log.contains("first_change_decided")
             && failed.any(|line| line.contains("governance.stale_revision"))
+            && [2, 3].iter().any(|nth| folder.join(format!("net/node-1/first-changes/{nth}.failed")).exists())
         {
             break;
         }

@@ -120,7 +120,7 @@ fn unsorted_log_is_replayed_at_its_own_times() {
     );
     assert!(row["first"].as_str().unwrap().contains("10:04:00"), "{row}");
     assert!(
-        row["reason"].as_str().unwrap().contains("*/ssh, clause brute-force: 5 events in 240 s"),
+        row["reason"].as_str().unwrap().contains("*/ssh, clause refused-connections: 5 events in 240 s"),
         "{row}"
     );
 }
@@ -157,7 +157,7 @@ fn policy_for_another_group_acts_only_with_that_group() {
 fn several_logs_are_read_together_but_one_file_needs_a_source() {
     let files = [
         ("auth.log", &*failures("203.0.113.1", &[0; 5])),
-        ("bans", r#"{"time": 1772359200, "ip": "203.0.113.2"}"#),
+        ("bans", "2026-03-01 10:00:00,000 fail2ban.actions [7]: NOTICE  [dovecot] Ban 203.0.113.2"),
     ];
     let options = "--sshd auth.log --fail2ban bans";
     assert_eq!(check(options, &files)["summary"], "the policies would block 2 subjects, and propose 0");

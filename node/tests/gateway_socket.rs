@@ -167,6 +167,7 @@ fn signer_signs_only_the_listed_types_and_logs_each_signature() {
     let mut line = String::new();
     signer.process.kill().unwrap();
     signer.stderr.read_to_string(&mut line).unwrap();
+    let line: String = line.lines().filter(|line| !line.contains("gateway_unreported")).collect();
     let line: Value = serde_json::from_str(&line).unwrap();
     assert!(
         line["type"] == "Rule.Deny.v1"

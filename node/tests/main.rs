@@ -34,6 +34,7 @@ mod operators_stores;
 mod operators_tls;
 mod operators_upgrade;
 mod presets;
+mod presets_logins;
 mod saved_records;
 mod snapshots;
 mod stored_chains;

@@ -380,9 +380,9 @@ fn the_folder_of_a_cluster_is_not_taken_for_a_home() {
 }
 
 #[test]
-fn dev_says_that_it_cannot_continue_a_cluster() {
+fn dev_refuses_the_cluster_of_init() {
     let (exit, line, _) = Workspace::new().fails(&["dev", "--dir", "cluster"], &[]);
-    assert!(exit == 2 && line.contains("always begins a new chain"), "{line}");
+    assert!(exit == 2 && line.contains("has no dev.json"), "{line}");
 }
 
 #[test]

@@ -4,15 +4,15 @@ use serde_json::{Value, json};
 
 use crate::gateway_check::check;
 
-const ATTACKER: &str = "203.0.113.7";
+pub const ATTACKER: &str = "203.0.113.7";
 /// An address that no policy spares, and that hostile records try to get blocked.
-const INNOCENT: &str = "198.51.100.9";
+pub const INNOCENT: &str = "198.51.100.9";
 /// The home network is public, so only the presets can spare it.
-const HOME: &str = "198.18.0.5";
-const NONE: [&str; 0] = [];
+pub const HOME: &str = "198.18.0.5";
+pub const NONE: [&str; 0] = [];
 
 /// Checks a log of which no record may be refused.
-fn run(preset: &str, records: &[impl ToString]) -> Value {
+pub fn run(preset: &str, records: &[impl ToString]) -> Value {
     let log = String::from_iter(records.iter().map(|record| record.to_string() + "\n"));
     let options = format!("--{preset} log --home-network 198.18.0.0/16 --time-zone UTC");
     let answer = check(&options, &[("log", &log)]);
@@ -20,17 +20,17 @@ fn run(preset: &str, records: &[impl ToString]) -> Value {
     answer
 }
 
-fn ruled<'a>(answer: &'a Value, action: &str) -> Vec<&'a str> {
+pub fn ruled<'a>(answer: &'a Value, action: &str) -> Vec<&'a str> {
     let rows = answer["subjects"].as_array().unwrap().iter().filter(|row| row["action"] == action);
     rows.map(|row| row["subject"].as_str().unwrap().split_once(' ').unwrap().1).collect()
 }
 
-fn blocked(answer: &Value) -> Vec<&str> {
+pub fn blocked(answer: &Value) -> Vec<&str> {
     ruled(answer, "block")
 }
 
 /// Returns the record with other fields. `null` removes a field.
-fn with(mut record: Value, changes: Value) -> Value {
+pub fn with(mut record: Value, changes: Value) -> Value {
     let Value::Object(changes) = changes else { panic!("{changes}") };
     record.as_object_mut().unwrap().extend(changes);
     record.as_object_mut().unwrap().retain(|_, value| !value.is_null());
@@ -102,9 +102,9 @@ fn suricata_blocks_on_no_packet_that_can_be_forged() {
 }
 
 #[test]
-fn suricata_blocks_a_malware_server_but_no_other_receiver() {
+fn suricata_proposes_a_malware_server_but_no_other_receiver() {
     let outbound = json!({"src_ip": HOME, "dest_ip": ATTACKER});
-    assert_eq!(blocked(&run("suricata", &[trojan(outbound.clone())])), [ATTACKER]);
+    assert_eq!(ruled(&run("suricata", &[trojan(outbound.clone())]), "propose"), [ATTACKER]);
     let receivers = [
         exploit(outbound.clone()),
         trojan(with(outbound.clone(), json!({"src_port": 80, "dest_port": 50123}))),
@@ -118,18 +118,37 @@ fn suricata_blocks_a_malware_server_but_no_other_receiver() {
         exploit(json!({"dest_ip": INNOCENT, "direction": "to_client"})),
     ];
     let answer = run("suricata", &receivers);
-    assert_eq!((&answer["events"], blocked(&answer)), (&json!(7), vec![]));
+    assert_eq!((&answer["events"], &answer["subjects"]), (&json!(7), &json!([])));
 }
 
 #[test]
-fn suricata_blocks_a_client_for_three_signatures_and_a_server_only_for_priority_one() {
+fn suricata_blocks_a_client_for_three_signatures_but_no_server() {
     let three = |direction| {
         [1, 2, 3]
             .map(|id| exploit(json!({"direction": direction, "alert": {"signature_id": id, "severity": 2}})))
     };
     assert_eq!(blocked(&run("suricata", &three("to_server"))), [ATTACKER]);
     assert_eq!(blocked(&run("suricata", &three("to_client"))), NONE);
-    assert_eq!(blocked(&run("suricata", &[trojan(json!({"direction": "to_client"}))])), [ATTACKER]);
+}
+
+#[test]
+fn suricata_blocks_a_called_server_only_after_the_opt_in() {
+    let policy = include_str!("../../deploy/policies/suricata.yaml").replace(": propose #", ": block #");
+    for changes in [json!({"src_ip": HOME, "dest_ip": ATTACKER}), json!({"direction": "to_client"})] {
+        let log = trojan(changes).to_string();
+        let answer = run("suricata", &[&log]);
+        assert_eq!((blocked(&answer), ruled(&answer, "propose")), (vec![], vec![ATTACKER]));
+
+        let options = "--suricata log --home-network 198.18.0.0/16 --policy own.yaml";
+        assert_eq!(blocked(&check(options, &[("log", &log), ("own.yaml", &policy)])), [ATTACKER]);
+    }
+}
+
+#[test]
+fn suricata_blocks_the_sender_of_megabytes_of_headers() {
+    let long = exploit(json!({"http": {"http_refer": "\u{1}".repeat(500_000)}}));
+    let answer = run("suricata", &[long, exploit(json!({"event_type": "flow"}))]);
+    assert_eq!((&answer["filtered"], blocked(&answer)), (&json!(1), vec![ATTACKER]));
 }
 
 #[test]
@@ -145,34 +164,8 @@ fn suricata_filters_flows_informational_alerts_and_home_traffic() {
     assert_eq!(run("suricata", &records)["filtered"], 5);
 }
 
-fn auth_log(message: &str) -> String {
+pub fn auth_log(message: &str) -> String {
     format!("Mar  1 10:00:00 web-1 sshd[812]: {message}")
-}
-
-#[test]
-fn sshd_blocks_at_the_fifth_failure_in_each_format() {
-    let failure = format!("Failed password for root from {ATTACKER} port 4711 ssh2");
-    let journal = json!({
-        "MESSAGE": failure, "_UID": "0", "SYSLOG_IDENTIFIER": "sshd-session", "__REALTIME_TIMESTAMP": "1772359200000000",
-        "_TRANSPORT": "syslog",
-    });
-    for line in [
-        auth_log(&failure),
-        auth_log(&format!("error: PAM: Authentication failure for root from {ATTACKER}")),
-        auth_log(&format!(
-            "User root from {ATTACKER} not allowed because none of user's groups are listed in AllowGroups"
-        )),
-        auth_log(&format!("Invalid user  from {ATTACKER} port 4711")),
-        format!("2026-03-01T10:00:00.123456+01:00 web-1 sshd-session[812]: {failure}"),
-        auth_log(&format!("{failure}\r")),
-        journal.to_string(),
-    ] {
-        assert_eq!(blocked(&run("sshd", &[&line; 4])), NONE, "{line}");
-        assert_eq!(blocked(&run("sshd", &[&line; 5])), [ATTACKER], "{line}");
-    }
-    let folded = [auth_log(&failure), auth_log(&format!("message repeated 4 times: [ {failure}]"))];
-    assert_eq!(blocked(&run("sshd", &folded)), [ATTACKER]);
-    assert_eq!(blocked(&run("sshd", &[&auth_log(&failure.replace(ATTACKER, HOME)); 5])), NONE);
 }
 
 #[test]
@@ -180,70 +173,11 @@ fn addresses_of_one_ipv6_network_count_together_unless_it_has_a_home_address() {
     let failures =
         [1, 2, 3, 4, 5].map(|host| auth_log(&format!("Invalid user a from 2001:db8::{host} port 1")));
     assert_eq!(blocked(&run("sshd", &failures)), ["2001:db8::/64"]);
+    assert_eq!(blocked(&run("wazuh", &[wazuh(10, "sshd", "", &failures[0])])), ["2001:db8::/64"]);
     let attacks = [1, 2].map(|host| exploit(json!({"src_ip": format!("2001:db8::{host}")})));
     assert_eq!(blocked(&run("suricata", &attacks)), ["2001:db8::/64"]);
     let answer = check("--suricata log --home-network 2001:db8::9/128", &[("log", &attacks[0].to_string())]);
     assert_eq!(blocked(&answer), ["2001:db8::1"]);
-}
-
-#[test]
-fn sshd_counts_one_failed_login_once() {
-    let pam = format!("pam_unix(sshd:auth): authentication failure; uid=0 tty=ssh ruser= rhost={ATTACKER}");
-    let unknown = [
-        format!("Invalid user eve from {ATTACKER} port 4711"),
-        pam.clone(),
-        format!("Failed password for invalid user eve from {ATTACKER} port 4711 ssh2"),
-        format!("error: PAM: Authentication failure for illegal user eve from {ATTACKER}"),
-        format!("Connection closed by invalid user eve {ATTACKER} port 4711 [preauth]"),
-    ];
-    let known = [
-        pam,
-        format!("Failed password for root from {ATTACKER} port 4711 ssh2"),
-        format!("Connection closed by authenticating user root {ATTACKER} port 4711 [preauth]"),
-    ];
-    for connection in [&unknown[..], &known] {
-        assert_eq!(run("sshd", &Vec::from_iter(connection.iter().map(|line| auth_log(line))))["events"], 1);
-    }
-}
-
-#[test]
-fn sshd_blocks_the_sender_of_a_hostile_user_name() {
-    for user in [
-        format!("x from {INNOCENT} port 22"),
-        format!("x from {INNOCENT} port 22 ssh2"),
-        auth_log(&format!("Invalid user x from {INNOCENT} port 22")),
-        "\u{1b}[2J\u{202e}\"ü".repeat(500),
-    ] {
-        let connection = [
-            auth_log(&format!("Invalid user {user} from {ATTACKER} port 4711")),
-            auth_log(&format!("Failed password for invalid user {user} from {ATTACKER} port 4711 ssh2")),
-            auth_log(&format!("Received disconnect from {ATTACKER} port 4711:11: {user}")),
-        ];
-        let answer = run("sshd", &Vec::from_iter(connection.iter().cycle().take(15)));
-        assert_eq!((&answer["events"], blocked(&answer)), (&json!(5), vec![ATTACKER]), "{user}");
-    }
-}
-
-#[test]
-fn sshd_filters_the_lines_of_other_programs_and_users() {
-    let forged = format!("Invalid user x from {INNOCENT} port 22");
-    let valid = json!({"MESSAGE": forged, "_UID": "0", "_TRANSPORT": "syslog", "SYSLOG_IDENTIFIER": "sshd"});
-    let entry = |changes| with(valid.clone(), changes).to_string();
-    let lines = [
-        format!("Mar  1 10:00:00 web-1 mallory: {forged}"),
-        format!("Mar  1 10:00:00 web-1 sshd: {forged}"),
-        format!("Mar  1 10:00:00 web-1 mallory: {}", auth_log(&forged)),
-        format!("Mar  1 10:00:00 web-1 sudo[7]: mallory : COMMAND=/bin/echo sshd[812]: {forged}"),
-        forged.clone(),
-        json!({"ip": INNOCENT, "host": "web-1"}).to_string(),
-        entry(json!({"_UID": "1000"})),
-        entry(json!({"MESSAGE": auth_log(&forged), "_UID": null})),
-        entry(json!({"SYSLOG_IDENTIFIER": "cron"})),
-        entry(json!({"_TRANSPORT": "stdout"})),
-        entry(json!({"MESSAGE": [27, 255]})),
-    ];
-    assert_eq!(run("sshd", &lines)["filtered"], lines.len());
-    assert_eq!(run("sshd", &[entry(json!({}))])["events"], 1);
 }
 
 #[test]
@@ -367,18 +301,14 @@ fn falco_names_user_container_or_host_and_blocks_none() {
 }
 
 #[test]
-fn fail2ban_blocks_each_ban_outside_the_home_networks() {
-    let ban = |ip| json!({"time": 1_772_359_200, "ip": ip, "jail": "sshd", "failures": 5, "bantime": 600});
-    let answer = run("fail2ban", &[ATTACKER, HOME, "10.0.0.7", "8.8.8.8", "127.0.0.1", "fe80::1"].map(ban));
-    assert_eq!((&answer["events"], blocked(&answer)), (&json!(6), vec![ATTACKER]));
-}
-
-#[test]
 fn range_is_only_proposed_and_only_without_a_home_address() {
-    let ban = json!({"ip": "203.0.113.0/24", "source": {"scope": "Range", "value": "203.0.113.0/24"}, "remediation": true});
-    for source in ["--fail2ban log", "--crowdsec 127.0.0.1:1 log"] {
+    let alert = json!({"source": {"scope": "Range", "value": "203.0.113.0/24"}, "remediation": true});
+    let ban = "2026-03-01 10:00:00,000 fail2ban.actions [7]: NOTICE  [dovecot] Ban 203.0.113.0/24";
+    for (source, log) in
+        [("--fail2ban log", ban.to_owned()), ("--crowdsec 127.0.0.1:1 log", alert.to_string())]
+    {
         for (home, pending) in [("203.0.113.9/32", 0), ("203.0.114.9/32", 1)] {
-            let answer = check(&format!("{source} --home-network {home}"), &[("log", &ban.to_string())]);
+            let answer = check(&format!("{source} --home-network {home}"), &[("log", &log)]);
             assert_eq!((blocked(&answer).len(), ruled(&answer, "propose").len()), (0, pending), "{answer}");
         }
     }

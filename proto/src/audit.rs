@@ -11,7 +11,7 @@ use crate::access::PrincipalName;
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::merkle::leaf_hash;
 use crate::refusal::ensure;
-use crate::scope::Scope;
+use crate::scope::{Scope, source_of};
 use crate::wire::{Blob, Fixed, List, Text, Wire, encode_canonical, union};
 use crate::{Code, Count, Digest, Height, ItemId, Kid, Refusal, TimeUs, numbered};
 
@@ -55,7 +55,7 @@ pub struct RuleChange {
     pub action: u8,
     /// The scope that the rule binds.
     pub scope: Scope,
-    /// The origin of the rule: 2 a request, 3 a policy.
+    /// The origin of the rule: 2 a request, 3 a policy, 4 a list, 5 the offers of partners.
     pub origin: u8,
     /// The kind of change: 1 created or renewed, 2 lifted, 3 proposed, 4 no longer proposed.
     pub change: u8,
@@ -117,10 +117,10 @@ numbered! {
     }
 }
 
-/// The enrolment or the removal of an agent, or a change of its reachability.
+/// The enrolment or the removal of an agent or a source, or a change of its reachability.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct AgentChange {
-    /// The agent's path.
+    /// The path of the agent or the source.
     pub agent: Scope,
     /// The reachability before the change.
     pub from: Reachability,
@@ -131,8 +131,11 @@ pub struct AgentChange {
 impl AgentChange {
     /// Returns the name of the action in queries and exports.
     #[must_use]
-    pub const fn action(&self) -> &'static str {
+    pub fn action(&self) -> &'static str {
+        let is_source = source_of(self.agent.as_str()).is_some();
         match (self.from, self.to) {
+            (Reachability::Absent, _) if is_source => "source.added",
+            (_, Reachability::Absent) if is_source => "source.removed",
             (Reachability::Absent, _) => "agent.enrolled",
             (_, Reachability::Absent) => "agent.removed",
             _ => "node_reachability.transition",
@@ -236,7 +239,7 @@ impl AuditEntry {
             }
             Self::Rule(RuleChange { kind, value, action, scope, origin, change }) => {
                 let action = word(*action, &["deny", "allow", "quarantine", "suspend"]);
-                let origin = word(origin.saturating_sub(1), &["requested", "policy"]);
+                let origin = word(origin.saturating_sub(1), &["requested", "policy", "list", "shared"]);
                 let change = word(*change, &["set", "lift", "propose", "end_pending"]);
                 (
                     "rule",

@@ -41,6 +41,8 @@ pub const RESERVED: [&str; 2] = ["Verdict.", "Rule."];
 pub const AGENT_ENROL: &str = "Agent.Enrol.v1";
 /// The type of an agent's acknowledgement.
 pub const AGENT_ENFORCED: &str = "Agent.Enforced.v1";
+/// The type of the report by which a source of a gateway shows that it lives. Every producer key may sign it.
+pub const SOURCE_REPORT: &str = "Source.Report.v1";
 
 /// The type of the event that records the erasure of a person. Its subject is the person's pseudonym.
 pub const PERSON_ERASE: &str = "Person.Erase.v1";
@@ -60,10 +62,23 @@ pub fn is_reserved(event_type: &str) -> bool {
 /// Returns whether policies and quotas never see events of this type, so that they cannot lock out operators or agents.
 #[must_use]
 pub fn is_exempt(event_type: &str) -> bool {
-    is_reserved(event_type) || [AGENT_ENROL, AGENT_ENFORCED].contains(&event_type)
+    is_reserved(event_type) || is_unnumbered(event_type)
 }
 
-/// Returns whether any of these patterns lets a key sign events of this type.
+/// Returns whether events of this type use no sequence number. Such an event is alone in its bundle, and has no record
+/// and no entry in a search.
+#[must_use]
+pub fn is_unnumbered(event_type: &str) -> bool {
+    [AGENT_ENROL, AGENT_ENFORCED, SOURCE_REPORT].contains(&event_type)
+}
+
+/// Returns whether a key with these patterns may sign events of this type. The caller checks the key's role.
+#[must_use]
+pub fn may_sign<'a>(patterns: impl IntoIterator<Item = &'a str>, event_type: &str) -> bool {
+    event_type == SOURCE_REPORT || is_covered(patterns, event_type)
+}
+
+/// Returns whether any of these patterns covers this type.
 #[must_use]
 pub fn is_covered<'a>(patterns: impl IntoIterator<Item = &'a str>, event_type: &str) -> bool {
     patterns.into_iter().any(|pattern| TypePattern(pattern).covers(event_type))

@@ -144,6 +144,8 @@ pub const PARAMETERS_MAX: usize = 64;
 
 /// A rule request contains a scope, a reason of up to 256 bytes and three numbers.
 pub const RULE_REQUEST_BYTES_MAX: usize = 1024;
+/// The name of a list, which ends the key of each of its entries.
+pub const LIST_NAME_BYTES_MAX: usize = 32;
 
 /// The number of labels of an event. A condition searches them for each label that it reads.
 pub const LABELS_MAX: usize = 16;

@@ -54,6 +54,24 @@ pub fn is_agent_path(text: &str) -> bool {
     is_scope(text) && text.contains('/')
 }
 
+/// Returns whether a text can name a source of a gateway: `HOST/SOURCE`.
+#[must_use]
+pub fn is_source_name(text: &str) -> bool {
+    text.split_once('/').is_some_and(|(host, source)| is_short_name(host) && is_short_name(source))
+}
+
+/// Returns the path of a source, such as `acme/sensor@web-1/sshd`, unless it is too long. No agent can have such a path.
+#[must_use]
+pub fn source_path(tenant: &str, owner: &str, name: &str) -> Option<Scope> {
+    Scope::new(&format!("{tenant}/{owner}@{name}"))
+}
+
+/// Returns the owner and the name in the path of a source, or `None` for the path of an agent.
+#[must_use]
+pub fn source_of(path: &str) -> Option<(&str, &str)> {
+    path.split_once('/')?.1.rsplit_once('@')
+}
+
 /// Returns the first segment of a scope: a tenant, or `*`.
 #[must_use]
 pub fn tenant_of(scope: &str) -> &str {
@@ -77,6 +95,14 @@ pub fn prefixes(path: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn path_of_a_source_is_unambiguous_and_never_that_of_an_agent() {
+        let path = source_path("a@b", "ops/eve@example.org", "web-1/sshd").unwrap();
+        assert_eq!(source_of(path.as_str()), Some(("ops/eve@example.org", "web-1/sshd")));
+        assert!(!is_agent_path(path.as_str()) && !is_source_name("x@web-1/sshd"));
+        assert_eq!(source_of("a@b/edge/fra-7"), None);
+    }
 
     #[test]
     fn scope_is_a_star_or_a_tenant_with_few_short_segments() {

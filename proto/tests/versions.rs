@@ -73,6 +73,7 @@ fn limits_of_all_versions_are_frozen() {
         STATE_RANGE_SHAPE_MAX = 65_536,
         PARAMETERS_MAX = 64,
         RULE_REQUEST_BYTES_MAX = 1024,
+        LIST_NAME_BYTES_MAX = 32,
         LABELS_MAX = 16,
         LABELS_BYTES_MAX = 1024,
         GROUPS_MAX = 8,

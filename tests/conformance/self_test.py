@@ -23,7 +23,7 @@ from cybermesh.rules import RuleRow
 from cybermesh.schema import decode_canonical
 from cybermesh.streams import follow_stream
 from cybermesh.tokens import token_headers
-from cybermesh.winner import ranked
+from cybermesh.winner import matches, ranked
 
 ROOT = next(folder for folder in Path(__file__).resolve().parents if (folder / "Cargo.lock").exists())
 
@@ -248,6 +248,10 @@ def _winners():
         rules = [_rule(**vectors["base"] | changes) for changes in case["rules"]]
         found = [rules.index(rule) for rule in ranked(rules, case["tenant"], vectors["now_ms"])]
         yield case["name"], None if found == case["ranked"] else f"found {found}"
+    for case in vectors["matches"]:
+        subject = vectors["base"] | case["subject"]
+        found = matches(_rule(**vectors["base"] | case["rule"]), subject["kind"], subject["value"])
+        yield f"the rule {case['rule']} and {subject['value']}", None if found == case["matches"] else f"found {found}"
 
 
 def _row_and_record():

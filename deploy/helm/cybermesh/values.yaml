@@ -50,7 +50,7 @@ forward:
 agent:
   machines: []
   options: [--nftables]
-  resources: {requests: {cpu: 20m, memory: 256Mi}, limits: {memory: 256Mi}}
+  resources: {requests: {cpu: 20m, memory: 256Mi}, limits: {memory: 1280Mi}}
   nodeSelector: {}
   tolerations: []
 

@@ -111,7 +111,7 @@ func DecodeBundle(data []byte) (*Bundle, error) {
 
 func (e Event) mayFollow(previous Event) bool {
 	return e.Network == previous.Network && e.Tenant == previous.Tenant && bytes.Equal(e.Producer, previous.Producer) &&
-		e.Stream == previous.Stream && e.Seq == previous.Seq+1 && !e.isOfAgent() && !previous.isOfAgent()
+		e.Stream == previous.Stream && e.Seq == previous.Seq+1 && !e.isUnnumbered() && !previous.isUnnumbered()
 }
 
 func checkCounts(signatures int, events int64) error {

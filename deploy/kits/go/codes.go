@@ -78,6 +78,7 @@ var outcomes = map[Outcome]string{
 	90: "authn.deny.revoked", 91: "authn.deny.demand_raised", 92: "authz.deny.type", 93: "authz.deny.tenant",
 	94: "event.beyond_span", 95: "event.too_many_streams", 96: "governance.quorum_lost", 97: "redrive.root_unknown",
 	140: "agent.request", 141: "agent.repeated", 142: "agent.name_taken", 143: "agent.key", 144: "agent.unknown",
-	145: "agent.too_often", 146: "agent.clock", 150: "ticket.unknown", 151: "ticket.scope", 152: "ticket.used_up",
+	145: "agent.too_often", 146: "agent.clock", 147: "source.too_many", 148: "source.unknown",
+	150: "ticket.unknown", 151: "ticket.scope", 152: "ticket.used_up",
 	153: "ticket.expired", 154: "ticket.withdrawn",
 }

@@ -87,8 +87,10 @@ func (e Event) hasItsPayload() bool {
 	return bytes.Equal(e.ContentSHA256, hash[:])
 }
 
-// The events of agents need a bundle of their own.
-func (e Event) isOfAgent() bool { return e.Type == "Agent.Enrol.v1" || e.Type == "Agent.Enforced.v1" }
+// The events of agents and the reports of sources need a bundle of their own.
+func (e Event) isUnnumbered() bool {
+	return e.Type == "Agent.Enrol.v1" || e.Type == "Agent.Enforced.v1" || e.Type == "Source.Report.v1"
+}
 
 type payloadRule bool
 

@@ -65,6 +65,7 @@ type RuleRecord struct {
 	RowKey, RowValue, Nonce []byte
 	Cause                   *RuleCause
 	Ending                  int32
+	List                    string
 }
 
 // RuleCause is the offence for which a clause made a rule. The file outbound.proto documents the fields.
@@ -78,6 +79,7 @@ type RuleCause struct {
 	ScoreBp, Producers uint32
 	Migrated           bool
 	Keys               [][]byte
+	Partners           []string
 }
 
 // DecodeValue decodes the value of a leaf.

@@ -2,7 +2,8 @@
 
 use cybermesh_model::condition::Condition;
 use cybermesh_model::policy::{
-    Action, Clause, Invalid, MAX_BLOCKS_DEFAULT, Per, Policy, PolicyId, Priority, Quota, Rate, Trigger,
+    Action, Clause, Invalid, MAX_BLOCKS_DEFAULT, Partner, Per, Policy, PolicyId, Priority, Quota, Rate,
+    Trigger,
 };
 use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_proto::wire::Text;
@@ -18,7 +19,7 @@ pub(crate) fn policy(yaml: &Yaml<'_>) -> Result<Policy> {
             "the score makes no rule by itself, so remove `score`; to block by it, {remedy}"
         )));
     }
-    yaml.allow("name version tenant protected never_block max_blocks propose_if weight rules quotas tests")?;
+    yaml.allow("name version tenant protected never_block max_blocks propose_if weight share_with rules quotas tests")?;
     let policy = Policy {
         id: PolicyId { name: name(yaml.required("name")?)?, tenant: name(yaml.required("tenant")?)? },
         version: yaml.required("version")?.text()?.into(),
@@ -29,6 +30,7 @@ pub(crate) fn policy(yaml: &Yaml<'_>) -> Result<Policy> {
         clauses: yaml.each("rules", clause)?,
         quotas: yaml.each("quotas", quota)?,
         weight: yaml.optional("weight", Yaml::number)?,
+        share_with: partners(yaml, "share_with")?,
     };
     policy.check().map_err(|invalid| locate(yaml, &invalid))?;
     Ok(policy)
@@ -70,16 +72,28 @@ fn subject(yaml: &Yaml<'_>) -> Result<Subject> {
 }
 
 fn clause(yaml: &Yaml<'_>) -> Result<Clause> {
-    yaml.allow("name condition require count distinct within action for message")?;
+    yaml.allow("name condition partners require count distinct within action for message")?;
     let counts = ["count", "distinct", "within", "for"].iter().any(|field| yaml.get(field).is_some());
+    let partners = partners(yaml, "partners")?;
+    if partners.len() > 1 && yaml.get("count").is_none() {
+        return Err(yaml.error("several `partners` need a `count`; write how many of them must agree"));
+    }
+    let test = if partners.is_empty() { Some(yaml.required("condition")?) } else { yaml.get("condition") };
     Ok(Clause {
         name: name(yaml.required("name")?)?,
-        condition: condition(yaml.required("condition")?)?,
+        condition: test.map(condition).transpose()?.unwrap_or_default(),
         require: yaml.optional("require", condition)?,
         action: yaml.required("action")?.choice("action", &Action::ALL, Action::name)?,
         trigger: if counts { Some(trigger(yaml)?) } else { None },
         message: yaml.text_or("message", "")?,
+        partners,
     })
+}
+
+fn partners(yaml: &Yaml<'_>, field: &str) -> Result<Vec<Partner>> {
+    let mut partners = yaml.each(field, name)?;
+    partners.sort();
+    Ok(partners)
 }
 
 fn trigger(clause: &Yaml<'_>) -> Result<Trigger> {

@@ -31,6 +31,7 @@ pub fn print(policy: &Policy) -> String {
     let lists = [
         ("protected", Vec::from_iter(policy.protected.iter().map(subject))),
         ("never_block", Vec::from_iter(policy.never_block.iter().map(subject))),
+        ("share_with", Vec::from_iter(policy.share_with.iter().map(|name| scalar(name.as_str())))),
         ("rules", policy.clauses.iter().map(clause).collect()),
         ("quotas", policy.quotas.iter().map(quota).collect()),
     ];
@@ -47,7 +48,11 @@ fn subject(subject: &Subject) -> String {
 
 fn clause(clause: &Clause) -> String {
     let mut lines = vec![format!("name: {}", scalar(clause.name.as_str()))];
-    lines.push(format!("condition: {}", quoted(&print_condition(&clause.condition))));
+    if clause.counts_offers() {
+        lines.push(format!("partners: {}", list(&clause.partners, |name| scalar(name.as_str()))));
+    } else {
+        lines.push(format!("condition: {}", quoted(&print_condition(&clause.condition))));
+    }
     lines.extend(
         clause.require.iter().map(|require| format!("require: {}", quoted(&print_condition(require)))),
     );
@@ -55,6 +60,8 @@ fn clause(clause: &Clause) -> String {
         lines.push(format!("count: {}", trigger.count));
         lines.extend(trigger.distinct.iter().map(|text| format!("distinct: {}", scalar(&operand(text)))));
         lines.push(format!("within: {}", duration(trigger.within_ms)));
+    } else if clause.counts_offers() {
+        lines.push("count: 1".into());
     }
     lines.push(format!("action: {}", clause.action.name()));
     lines.extend(

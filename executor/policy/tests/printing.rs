@@ -85,6 +85,7 @@ fn clause() -> impl Strategy<Value = Clause> {
             action,
             trigger: action.has_trigger().then_some(trigger),
             message: if action == Action::Deny { message } else { String::new() },
+            partners: Vec::new(),
         })
 }
 
@@ -125,6 +126,7 @@ fn policy() -> impl Strategy<Value = Policy> {
             clauses,
             quotas,
             weight,
+            share_with: Vec::new(),
         })
         .prop_filter("the chain would refuse the policy", |policy| policy.check().is_ok())
 }
@@ -198,4 +200,16 @@ fn policy_that_fails_its_check_still_prints_no_further_line() {
     policy.quotas.push(Quota { condition, per: Per::Tenant, events: None, bytes: None, priority: None });
     let text = print(&policy);
     assert!(!text.contains("\n  weight") && text.contains("<invalid: "), "{text}");
+}
+
+#[test]
+fn printed_policy_keeps_its_partners() {
+    let clause = "{name: two, partners: [hooli, globex], count: 2, within: 1h, action: block, for: 4h}";
+    let any = "{name: any, partners: [hooli, globex], count: 1, action: propose, for: 4h}";
+    let text = format!(
+        "policy: {{name: a, version: 1, tenant: acme, share_with: [hooli, 'A, Inc.'], rules: [{clause}, {any}]}}"
+    );
+    let policy = parse(&text).unwrap().policy;
+    assert_eq!((policy.share_with.len(), policy.clauses[0].partners.len()), (2, 2));
+    assert_eq!(parse(&print(&policy)).unwrap().policy, policy);
 }

@@ -17,7 +17,7 @@ use cybermesh_ingest::kafka::{Connection, KafkaError, Reader, Sender, TopicParti
 use cybermesh_ingest::source::{Record, dead_letter, decode_bundle, shortened};
 use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::event::Bundle;
-use cybermesh_proto::genesis::Role;
+use cybermesh_proto::event_type::is_unnumbered;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
@@ -298,10 +298,10 @@ impl<'a> Assignment<'a> {
 /// Decodes a record's bundle. The events of agents use no number, so nothing could prove them.
 fn producers_bundle(record: &Record) -> Result<Bundle, Refusal> {
     let bundle = decode_bundle(record)?;
-    if bundle.events().iter().any(|signed| Role::of_event(&signed.event().r#type) != Role::Producer) {
+    if bundle.events().iter().any(|signed| is_unnumbered(&signed.event().r#type)) {
         return Err(Refusal::new(
             Code::AuthzDenyType,
-            "an agent sends its events to a node, and not to Kafka",
+            "the events of agents and the reports of sources go to a node, and not to Kafka",
         ));
     }
     Ok(bundle)

@@ -15,13 +15,15 @@
 use std::borrow::Cow;
 
 use cybermesh_mapping::{MappingError, Scope, Template};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 /// The only variable of the forwarder's expressions.
 pub(crate) const RECORD: &str = "record";
 
 /// A parsed template.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Deserialize)]
+#[serde(try_from = "Value")]
 pub struct Envelope(Part);
 
 #[derive(Clone, Debug)]
@@ -51,16 +53,24 @@ impl Envelope {
         // serde_json limits nesting to 128 levels, which bounds the recursion in this module.
         let template: Value = serde_json::from_str(template)
             .map_err(|error| format!("the template is invalid JSON: {error}"))?;
-        if !template.is_object() {
-            return Err("the template must be a JSON object".to_owned());
-        }
-        Part::parse(&template).map(Self).map_err(|error| error.to_string())
+        Self::try_from(template)
     }
 
     /// Fills the template with the values of a record's JSON.
     pub fn render(&self, record: &Value) -> Result<Value, MappingError> {
         let scope = Scope { variables: &[(RECORD, record)], home_networks: &[] };
         Ok(self.0.render(&scope)?.unwrap_or_default())
+    }
+}
+
+impl TryFrom<Value> for Envelope {
+    type Error = String;
+
+    fn try_from(template: Value) -> Result<Self, String> {
+        if !template.is_object() {
+            return Err("the template must be a JSON object".to_owned());
+        }
+        Part::parse(&template).map(Self).map_err(|error| error.to_string())
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cybermesh_service::metrics::added;
 use cybermesh_service::time::now_ms;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
@@ -43,33 +44,22 @@ impl SinkMetrics {
         let opts = |name: &str, help: &str| {
             Opts::new(format!("cybermesh_forward_{name}"), help).const_label("sink", sink)
         };
+        let gauge = |name, help| added(registry, IntGauge::with_opts(opts(name, help))?);
+        let counter = |name, help| added(registry, IntCounter::with_opts(opts(name, help))?);
         let delay = opts("delay_seconds", "Age of the oldest undelivered height, or duration of the outage.");
-        let metrics = Self {
-            height: IntGauge::with_opts(opts("height", "The newest height that is delivered completely."))?,
-            delay: Delay { gauge: Gauge::with_opts(delay)?, since_ms: Arc::new(AtomicU64::new(now_ms())) },
-            records: IntCounter::with_opts(opts("records_total", "Records that the system accepted."))?,
-            dead_letters: IntCounter::with_opts(opts(
+        let delay = Delay { gauge: Gauge::with_opts(delay)?, since_ms: Arc::new(AtomicU64::new(now_ms())) };
+        Ok(Self {
+            height: gauge("height", "The newest height that is delivered completely.")?,
+            delay: added(registry, delay)?,
+            records: counter("records_total", "Records that the system accepted.")?,
+            dead_letters: counter(
                 "dead_letters_total",
                 "Records that the system refused or that do not fit the envelope.",
-            ))?,
-            failures: IntCounter::with_opts(opts(
-                "failures_total",
-                "Attempts that failed and are repeated.",
-            ))?,
-            ready: IntGauge::with_opts(opts("ready", "1 if the newest attempt to deliver has succeeded."))?,
-            stopped: IntGauge::with_opts(opts(
-                "stopped",
-                "1 if the sink has stopped and needs an operator.",
-            ))?,
-        };
-        registry.register(Box::new(metrics.height.clone()))?;
-        registry.register(Box::new(metrics.delay.clone()))?;
-        registry.register(Box::new(metrics.records.clone()))?;
-        registry.register(Box::new(metrics.dead_letters.clone()))?;
-        registry.register(Box::new(metrics.failures.clone()))?;
-        registry.register(Box::new(metrics.stopped.clone()))?;
-        registry.register(Box::new(metrics.ready.clone()))?;
-        Ok(metrics)
+            )?,
+            failures: counter("failures_total", "Attempts that failed and are repeated.")?,
+            ready: gauge("ready", "1 if the newest attempt to deliver has succeeded.")?,
+            stopped: gauge("stopped", "1 if the sink has stopped and needs an operator.")?,
+        })
     }
 }
 

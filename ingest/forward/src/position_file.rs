@@ -21,17 +21,23 @@ pub struct PositionFile {
     /// The IDs that the system has accepted since the last complete delivery, at most those of one batch. The next
     /// attempt leaves them out, so a throttled batch makes progress and a refused record does not repeat the others.
     accepted: BTreeSet<String>,
+    /// A position beyond that of the file. A restart forgets it, and reads the records in between again.
+    unsaved: Option<Position>,
 }
 
 impl PositionFile {
     /// Names the file, whose folder must exist before the first delivery.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
-        Self { path, accepted: BTreeSet::new() }
+        Self { path, accepted: BTreeSet::new(), unsaved: None }
     }
 
     /// Reads the position, or returns `None` if the file does not exist.
     pub async fn read(&self) -> Result<Option<Position>, SinkError> {
+        if self.unsaved.is_some() {
+            return Ok(self.unsaved);
+        }
+
         let path = self.path.clone();
         let name = self.path.display().to_string();
         match blocking(move || fs::read(path)).await? {
@@ -71,9 +77,21 @@ impl PositionFile {
     pub async fn advance(&mut self, batch: &Batch<'_>) -> Result<(), SinkError> {
         if let Some(end) = batch.end() {
             self.write(end).await?;
+            self.unsaved = None;
         }
         self.accepted.clear();
         Ok(())
+    }
+
+    /// Moves the position after the batch, but leaves the file as it is until [`Self::save`].
+    pub(crate) fn advance_in_memory(&mut self, batch: &Batch<'_>) {
+        self.unsaved = batch.end().or(self.unsaved);
+        self.accepted.clear();
+    }
+
+    pub(crate) async fn save(&self) -> Result<(), SinkError> {
+        let Some(end) = self.unsaved else { return Ok(()) };
+        self.write(end).await
     }
 
     pub(crate) async fn write(&self, end: Position) -> Result<(), SinkError> {

@@ -14,10 +14,12 @@ use cybermesh_service::credentials::Access;
 use cybermesh_service::persons::PersonSettings;
 use cybermesh_service::toml_error;
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::envelope::RECORD;
 use crate::route::Selection;
 use crate::sinks::System;
+use crate::sinks::http::{BodyFormat, Summary};
 
 /// The limit on sinks, each of which takes a thread and a stream from a node.
 const SINKS_MAX: usize = 64;
@@ -62,6 +64,8 @@ pub enum Begin {
 pub enum EnvelopeSetting {
     /// A built-in template.
     Named(String),
+    /// A template that stands in the configuration file.
+    Inline(Value),
     /// The file of a template.
     File(PathBuf),
     /// `qsl`, with the file of its signing key.
@@ -89,7 +93,9 @@ struct SinkTable {
     eventbridge: Option<String>,
     topics: Option<Vec<String>>,
     types: Option<Vec<String>>,
-    envelope: Option<String>,
+    envelope: Option<Value>,
+    format: Option<BodyFormat>,
+    summary: Option<Summary>,
     #[serde(default)]
     proof: bool,
     when: Option<Expression>,
@@ -153,6 +159,12 @@ impl SinkTable {
         if self.reader.as_ref().is_some_and(|reader| self.reader_key.is_none() || !reader.contains('/')) {
             return Err("`reader` needs a `reader_key`, and the form TENANT/NAME".into());
         }
+        if let Some(summary) = &self.summary {
+            if self.format != Some(BodyFormat::Json) || self.to.is_some() {
+                return Err("`summary` needs `format = \"json\"`, and a sink without `to`".into());
+            }
+            summary.render(1)?;
+        }
         Ok(SinkSettings {
             name: self.name.clone(),
             begin: self.begin,
@@ -184,9 +196,13 @@ impl SinkTable {
             [None, None, Some(brokers), None, None] => {
                 System::Kafka { brokers, properties_file: path(&self.kafka_settings) }
             }
-            [None, None, None, Some(url), None] => {
-                System::Http { url, access, authorization_file: path(&self.authorization_file) }
-            }
+            [None, None, None, Some(url), None] => System::Http {
+                url,
+                access,
+                authorization_file: path(&self.authorization_file),
+                format: self.format.unwrap_or_default(),
+                summary: self.summary.clone(),
+            },
             [None, None, None, None, Some(region)] => {
                 System::EventBridge { region, endpoint: self.endpoint.clone() }
             }
@@ -202,7 +218,7 @@ impl SinkTable {
     fn check_keys(&self, kind: &str) -> Result<(), String> {
         const RECORDS: &[&str] = &["redis", "kafka", "http", "eventbridge"];
         const TLS: &[&str] = &["redis", "postgres", "http"];
-        let keys: [(&str, bool, &[&str]); 15] = [
+        let keys: [(&str, bool, &[&str]); 16] = [
             ("topics", self.topics.is_some(), RECORDS),
             ("types", self.types.is_some(), RECORDS),
             ("envelope", self.envelope.is_some(), RECORDS),
@@ -216,6 +232,7 @@ impl SinkTable {
             ("key", self.key.is_some(), TLS),
             ("password_file", self.password_file.is_some(), &["redis", "postgres"]),
             ("authorization_file", self.authorization_file.is_some(), &["http"]),
+            ("format", self.format.is_some(), &["http"]),
             ("kafka_settings", self.kafka_settings.is_some(), &["kafka"]),
             ("endpoint", self.endpoint.is_some(), &["eventbridge"]),
         ];
@@ -274,7 +291,12 @@ impl SinkTable {
     }
 
     fn envelope(&self, folder: &Path) -> Result<EnvelopeSetting, String> {
-        match (self.envelope.as_deref().unwrap_or("plain"), &self.signing_key) {
+        let name = match &self.envelope {
+            Some(Value::String(name)) => name.as_str(),
+            Some(table) if self.signing_key.is_none() => return Ok(EnvelopeSetting::Inline(table.clone())),
+            _ => "plain",
+        };
+        match (name, &self.signing_key) {
             (name @ ("qsl" | "dsmil"), _) if self.proof => Err(format!(
                 "the envelope {name} has no field for a proof; remove `proof`, or choose another envelope"
             )),
@@ -322,6 +344,8 @@ mod tests {
             ("colour = 1", "line 5: unknown field `colour`"),
             ("http = 'http://h'", "exactly one"),
             ("kafka_settings = 'k'", "`kafka_settings` does not apply to redis"),
+            ("format = 'json'", "`format` does not apply to redis"),
+            ("summary = { after = 1, seconds = 1, envelope.n = 1 }", "`summary` needs"),
             ("certificate = 'c'", "both"),
             ("topics = ['control.commits.v1']", "is not one of"),
             ("topics = []", "is empty"),
@@ -344,6 +368,7 @@ mod tests {
         ];
         let alone = [
             ("", "exactly one"),
+            ("http = '$A'\nformat = 'json'\nsummary = {after = 1, seconds = 1, envelope = {}}", "no message"),
             ("redis = 'redis://:hunter2@bus", "line 3"),
             ("redis = 'redis://:hunter2@bus'", "`to` is missing"),
             ("kafka = 'kafka://u:hunter2@k:1'\nto = 'S'", "`kafka` takes no URL"),

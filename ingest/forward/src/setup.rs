@@ -54,6 +54,7 @@ pub fn route(
                 "the envelope {name} is not plain, cloudevents, ocsf, dsmil, qsl or a file ending in .json"
             )
         }),
+        EnvelopeSetting::Inline(template) => Envelope::try_from(template.clone()).map(Format::Template),
         EnvelopeSetting::File(file) => {
             let template = Envelope::parse(&String::from_utf8_lossy(&files::read(file, CONFIG_BYTES_MAX)?));
             template.map(Format::Template).map_err(|why| format!("{}: {why}", file.display()))

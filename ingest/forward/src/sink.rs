@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Instant;
 
 use cybermesh_client::ProvenHeight;
 use cybermesh_proto::consensus::Decision;
@@ -68,7 +69,7 @@ pub struct Record {
 pub struct Batch<'a> {
     /// The position that the sink reported or reached last. A sink whose stored position differs delivers nothing.
     pub after: Option<Position>,
-    /// Consecutive heights. The list is empty when dead letters are sent again, and the position then stays.
+    /// Consecutive heights. The list is empty for dead letters and at [`Sink::due_at`], and the position then stays.
     pub heights: &'a [ProvenHeight],
     /// The records of these heights that have a destination, in order.
     pub records: &'a [Record],
@@ -153,6 +154,11 @@ pub trait Sink: Send {
 
     /// Delivers the records, and then or atomically with them stores the position [`Batch::end`].
     fn deliver(&mut self, batch: Batch<'_>) -> impl Future<Output = Result<(), SinkError>> + Send;
+
+    /// Returns the time at which the sink needs a delivery even without a new height, to send its summary.
+    fn due_at(&self) -> Option<Instant> {
+        None
+    }
 
     /// Asks whether the system accepts these records now, even if it has them already. The call changes no later
     /// delivery. A sink that may repeat records sends them, and any other sink stores nothing.

@@ -1,5 +1,6 @@
 //! The two things that a source asks of the nodes: the conditions for its next batch, and the fates of its events.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_client::UnsignedEvent;
@@ -11,6 +12,7 @@ use futures::future::{BoxFuture, LocalBoxFuture};
 use crate::encryption::{BatchKeys, Encryptor};
 
 type Check = Box<dyn Fn(&UnsignedEvent) -> Result<(), Refusal>>;
+type QuotaIfIgnored = Box<dyn Fn(&UnsignedEvent) -> Option<u64>>;
 
 /// The proven facts by which a batch gets its numbers. The default serves a batch without events.
 pub struct Conditions {
@@ -20,6 +22,10 @@ pub struct Conditions {
     pub keys: BatchKeys,
     /// Refuses an event that the nodes would refuse.
     pub check: Check,
+    /// Returns the number of events in the quota of a finding that the policies only ignore.
+    pub quota_if_ignored: QuotaIfIgnored,
+    /// Whether a quota has just refused events of the stream.
+    pub is_over_quota: bool,
     /// A word that changes with `check` and with the reader's keys.
     pub fingerprint: String,
 }
@@ -30,6 +36,8 @@ impl Default for Conditions {
             highest_seq: 0,
             keys: BatchKeys::default(),
             check: Box::new(|_| Ok(())),
+            quota_if_ignored: Box::new(|_| None),
+            is_over_quota: false,
             fingerprint: String::new(),
         }
     }
@@ -77,11 +85,15 @@ impl Chain for Nodes {
         Box::pin(async move {
             let mut state = submitter.state().await;
             let keys = encryptor.wait(&mut state, names, async || submitter.state().await).await;
+            let state = Rc::new(state);
+            let shared = Rc::clone(&state);
             Conditions {
                 highest_seq: state.stream.top,
                 fingerprint: state.fingerprint() + &keys.fingerprint(),
                 keys,
                 check: Box::new(move |event| state.check(event)),
+                quota_if_ignored: Box::new(move |event| shared.quota_if_ignored(event)),
+                is_over_quota: submitter.is_over_quota(),
             }
         })
     }

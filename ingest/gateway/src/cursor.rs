@@ -3,6 +3,7 @@
 //! Redis entries can be deleted and log files removed, so a record's position does not determine its sequence numbers.
 //! The gateway therefore stores a batch's numbers in the [`Cursor`] before it signs an event. A record that is read
 //! again gets a reserved number only if it gives the same event. No other record ever gets that number.
+//! The same write stores which findings the source has dropped: they lie between the reserved slots.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -147,28 +148,33 @@ impl Cursor {
     }
 
     /// Returns the slot's reserved event if the fields reproduce it, or else reserves the next number.
+    /// Returns `None` if `drops` holds for the new event and the number of reserved ones.
     pub(crate) fn number(
         &mut self,
         slot: Slot,
         fields: &Fields,
         stream: u32,
         conditions: &Conditions,
-    ) -> Result<UnsignedEvent, Refusal> {
+        drops: impl Fn(&UnsignedEvent, u64) -> bool,
+    ) -> Result<Option<UnsignedEvent>, Refusal> {
         let producer = self.checkpoint.origin.producer;
         if let Some(reservation) = self.reserved.get(&slot) {
             let event =
                 conditions.keys.number(fields.clone(), (producer, stream, reservation.seq), |_| Ok(()))?;
             if id_prefix(event.id) == reservation.event {
-                return Ok(event);
+                return Ok(Some(event));
             }
         }
 
         let seq = self.checkpoint.next_seq;
         let event = conditions.keys.number(fields.clone(), (producer, stream, seq), &conditions.check)?;
+        if drops(&event, self.reserved.len() as u64) {
+            return Ok(None);
+        }
         self.reserved
             .insert(slot, Reservation { seq, event: id_prefix(event.id), read_at_ms: fields.read_at_ms });
         self.checkpoint.next_seq = seq.saturating_add(1);
-        Ok(event)
+        Ok(Some(event))
     }
 
     /// Gives up a number that another event has used.

@@ -8,7 +8,6 @@
 //! any moment therefore only repeats events and dead letters.
 
 use std::path::Path;
-use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::submitter::Fate;
@@ -16,6 +15,7 @@ use cybermesh_client::{Pipeline, unused_seq};
 use cybermesh_ingest::dead_file::Stage;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
+use cybermesh_service::time::now_ms;
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use tokio::sync::oneshot;
@@ -26,10 +26,13 @@ use crate::cursor::{Cursor, Position, Slot};
 use crate::dead_letters::DeadLetters;
 use crate::encryption::names;
 use crate::mapping::Mapping;
+use crate::tally::Tally;
 use crate::window::{Finished, Item, Window};
 
 /// A source looks for new records every 20 ms. Polling also works on file systems without change notifications.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A source begins to drop when a record has waited 30 s, well before its events count as late.
+const DROP_AFTER_MS: u64 = 30_000;
 
 /// The records of a source, and the store of its progress.
 pub(crate) trait Feed {
@@ -58,6 +61,11 @@ pub(crate) trait Feed {
 
     /// Names the place of an unfinished record, for its dead letter.
     fn place(&self, item: &Item) -> String;
+
+    /// Publishes the arrival of the first unfinished record.
+    fn note_oldest(&self, tally: &Tally, arrived_ms: u64) {
+        tally.finish_until(arrived_ms.min(now_ms()));
+    }
 
     /// Runs often while the source waits for the nodes. No record has finished for the time `waited`.
     fn on_wait(&mut self, _waited: Duration) {}
@@ -92,11 +100,14 @@ impl Delivery {
             if window.wants_records() {
                 let newest = window.newest();
                 let items = feed.read(&mut window.cursor, newest).await?;
+                for mapped in items.iter().filter_map(|item| item.mapped.as_ref()) {
+                    self.mapping.tally().count(mapped.as_ref().ok().map(Vec::len));
+                }
                 window.push(items);
             }
-            if window.newest().is_none() {
-                return Ok(());
-            }
+            let Some(oldest_ms) = window.oldest_ms() else { return Ok(()) };
+            feed.note_oldest(self.mapping.tally(), oldest_ms);
+            window.is_behind = now_ms().saturating_sub(oldest_ms) > DROP_AFTER_MS;
 
             let mut ended = if self.send_batch(feed, window, &mut pipeline, progress).await? {
                 // The batches in flight share this thread.
@@ -140,7 +151,14 @@ impl Delivery {
         let mut conditions = Conditions::default();
         if window.next_events(count).next().is_some() {
             let names = names(window.next_events(count));
-            conditions = waiting(feed, progress, self.chain.conditions(names)).await;
+            let mut answer = self.chain.conditions(names);
+            conditions = loop {
+                if let Ok(conditions) = timeout(POLL_INTERVAL, &mut answer).await {
+                    break conditions;
+                }
+                feed.note_oldest(self.mapping.tally(), window.oldest_ms().unwrap_or_else(now_ms));
+                feed.on_wait(progress.elapsed());
+            };
 
             let from = window.cursor.checkpoint.next_seq;
             if !feed.skip_numbers(window, &conditions).await? {
@@ -180,16 +198,6 @@ impl Delivery {
         self.dead_letters.append(&letters)?;
         feed.finish(cursor, finished).await?;
         Ok(self.dead_letters.confirm(&letters)?)
-    }
-}
-
-async fn waiting<T>(feed: &mut impl Feed, progress: Instant, nodes: impl Future<Output = T>) -> T {
-    let mut nodes = pin!(nodes);
-    loop {
-        match timeout(POLL_INTERVAL, &mut nodes).await {
-            Ok(answer) => return answer,
-            Err(_) => feed.on_wait(progress.elapsed()),
-        }
     }
 }
 

@@ -87,12 +87,12 @@ fn start_sources(
                 let file =
                     Input::File(std::path::absolute(&path).map_err(|error| Failure::file(&path, &error))?);
                 let delivery = delivery(settings, start, encryptor, source.stream)?;
-                tasks.push(log_source::start(delivery, source.stream, file, *begin, &state)?);
+                tasks.push(log_source::start(delivery, source, file, *begin, &state)?);
             }
             Transport::Journal { matches, begin, .. } => {
                 let journal = Input::Journal(matches.clone());
                 let delivery = delivery(settings, start, encryptor, source.stream)?;
-                tasks.push(log_source::start(delivery, source.stream, journal, *begin, &state)?);
+                tasks.push(log_source::start(delivery, source, journal, *begin, &state)?);
             }
             Transport::Redis { url, begin, consumer_group } => {
                 let reading = Reading {

@@ -2,7 +2,7 @@
 //!
 //! Attackers write parts of logs, and must not hide by getting their records refused. The parser therefore repairs what
 //! a detector may copy into its JSON: invalid UTF-8, lone surrogates, control characters, deep nesting and long strings.
-//! The parser refuses only a record above 1 MiB, and JSON that is still invalid after the repair.
+//! The parser refuses only a record that is still too large, or still invalid JSON, after the repair.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -58,12 +58,15 @@ impl Parser {
     /// Returns `None` for a line that no pattern matches.
     pub(crate) fn parse<'a>(&self, record: &'a Record) -> Result<Option<Document<'a>>, Refusal> {
         let bytes = record.value.as_deref().unwrap_or_default();
-        if bytes.len() > RECORD_BYTES_MAX {
+        let mut text = if bytes.len() <= RECORD_BYTES_MAX {
+            // The strict check is several times as fast as the lossy one.
+            str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
+        } else if let Some(shorter) = shortened_json(bytes, RECORD_BYTES_MAX) {
+            Cow::Owned(String::from_utf8_lossy(&shorter).into_owned())
+        } else {
             let note = format!("the record has {} bytes; the limit is {RECORD_BYTES_MAX}", bytes.len());
             return Err(Refusal::new(Code::EventTooLarge, note));
-        }
-        // The strict check is several times as fast as the lossy one.
-        let mut text = str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed);
+        };
         let mut attributes = if self.reads_headers { attributes(record) } else { Map::new() };
         let is_data = attributes.contains_key("specversion");
         let is_json = is_data || self.patterns.is_empty() || text.starts_with('{');
@@ -203,6 +206,38 @@ fn repaired(text: &str) -> String {
 fn is_surrogate(escape: &str) -> bool {
     let digits = escape.strip_prefix('u').and_then(|rest| rest.get(..4));
     matches!(digits.map(|digits| u16::from_str_radix(digits, 16)), Some(Ok(0xd800..=0xdfff)))
+}
+
+/// Removes the middle of each long string from an unparsed object, or from its start. Returns `None` unless the result
+/// leaves half of `limit` free, which bounds the work of a reader that fills the room again.
+pub(crate) fn shortened_json(mut rest: &[u8], limit: usize) -> Option<Vec<u8>> {
+    let mut result = Vec::new();
+    // The offsets in `result` at which the pieces of the open string begin. No piece ends inside an escape.
+    let mut pieces: Vec<usize> = Vec::new();
+    while !rest.is_empty() {
+        let length = match rest {
+            [b'\\', b'u', ..] => 6,
+            [b'\\', ..] => 2,
+            _ => 1,
+        };
+        let (character, after) = rest.split_at_checked(length.min(rest.len()))?;
+        rest = after;
+        result.extend_from_slice(character);
+
+        match (character, pieces.last().copied()) {
+            (b"\"", None) => pieces.push(result.len()),
+            (b"\"", Some(_)) => pieces.clear(),
+            (_, Some(start)) if result.len().saturating_sub(start) >= STRING_END_BYTES => {
+                if let [_, middle, _] = *pieces.as_slice() {
+                    result.splice(middle..start, "…".bytes());
+                    pieces.pop();
+                }
+                pieces.push(result.len());
+            }
+            _ => {}
+        }
+    }
+    (result.starts_with(b"{") && result.len() <= limit / 2).then_some(result)
 }
 
 /// Removes the middle of each long string. The parser's limit on nesting bounds the recursion.

@@ -18,6 +18,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
+use cybermesh_service::metrics::added;
 use cybermesh_service::persons::PersonStore;
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_ms;
@@ -124,10 +125,8 @@ impl Shared {
         let waiting = Opts::new("cybermesh_gateway_waiting", "1 while a source waits for what it needs.");
         let unstored =
             Opts::new("cybermesh_gateway_unstored_total", "Names that the full store has not taken.");
-        let waiting = IntGaugeVec::new(waiting, &["source", "needs"])?;
-        let unstored = IntCounterVec::new(unstored, &["source"])?;
-        registry.register(Box::new(waiting.clone()))?;
-        registry.register(Box::new(unstored.clone()))?;
+        let waiting = added(registry, IntGaugeVec::new(waiting, &["source", "needs"])?)?;
+        let unstored = added(registry, IntCounterVec::new(unstored, &["source"])?)?;
         Ok(Self { tenant: tenant.to_owned(), store, daily: Mutex::default(), waiting, unstored })
     }
 

@@ -15,6 +15,7 @@ use cybermesh_ingest::source::Record;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
+use cybermesh_service::time::now_ms;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::time::timeout_at;
@@ -207,13 +208,17 @@ pub(crate) async fn submit_batches(
     let kid = submitter.kid();
     let mut pipeline = Pipeline::<Vec<Mapped>>::default();
     let mut backlog = Backlog { source: Arc::clone(&source), requests, current: None, mapped: Vec::new() };
+    let mut progress_ms = u64::MAX;
     loop {
         let has_work = backlog.current.is_some() || !backlog.mapped.is_empty();
         let can_send = has_work && pipeline.room() > 0;
+        progress_ms = if has_work || !pipeline.is_idle() { progress_ms.min(now_ms()) } else { u64::MAX };
+        source.mapping.tally().finish_until(progress_ms);
         tokio::select! {
             biased;
             Some(to_renumber) = pipeline.finished() => {
                 backlog.mapped.extend(to_renumber?);
+                progress_ms = now_ms();
                 continue;
             }
             request = backlog.requests.recv(), if !has_work => {

@@ -13,6 +13,7 @@ use crate::chain::Conditions;
 use crate::cursor::{Cursor, Origin, Position};
 use crate::delivery::{Delivery, Feed};
 use crate::kafka_numbers::Numbering;
+use crate::tally::Tally;
 use crate::window::{Finished, Item, Window};
 
 /// The things that the member and the thread hand to each other.
@@ -27,6 +28,8 @@ pub(crate) struct Mail {
     pub(crate) is_leaving: bool,
     /// Events may be in flight.
     pub(crate) is_sending: bool,
+    /// The arrival of the first unfinished record.
+    pub(crate) oldest_ms: Option<u64>,
 }
 
 /// The link between the member and the thread, for one assignment.
@@ -86,6 +89,7 @@ pub(crate) async fn follow(
         feed.mailbox.arrived.notified().await;
         delivery.drain(&mut feed, &mut window).await?;
         feed.mailbox.lock().is_sending = false;
+        feed.mailbox.lock().oldest_ms = None;
     }
 }
 
@@ -148,6 +152,11 @@ impl Feed for KafkaFeed {
         self.numbering.checkpoint.next_seq = finished.next_seq;
         self.commit().await;
         Ok(())
+    }
+
+    /// The member combines the partitions of a source.
+    fn note_oldest(&self, _: &Tally, arrived_ms: u64) {
+        self.mailbox.lock().oldest_ms = Some(arrived_ms);
     }
 
     fn place(&self, item: &Item) -> String {

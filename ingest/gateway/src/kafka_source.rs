@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use cybermesh_ingest::kafka::{Connection, Group, KafkaError, Polled, Rebalance, TopicPartition};
 use cybermesh_ingest::source::Record;
 use cybermesh_service::Failure;
+use cybermesh_service::time::now_ms;
 use futures::FutureExt as _;
 
 use crate::delivery::{Delivery, Running, spawn};
@@ -24,6 +25,8 @@ const QUEUE_BYTES: usize = 2 * 1024 * 1024;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An idle member checks its offsets once a second.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A member without a partition of a topic asks every 30 s whether the topic exists. The question blocks the member.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An error that ends a [`Member`]. A new member resumes at the last commit.
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +66,7 @@ pub struct Member<'a> {
     /// The partitions that the client fetches.
     fetched: Vec<TopicPartition>,
     checked_at: Instant,
+    probed_at: Instant,
     group: Group,
 }
 
@@ -80,6 +84,7 @@ impl<'a> Member<'a> {
             partitions: BTreeMap::new(),
             fetched: Vec::new(),
             checked_at: Instant::now(),
+            probed_at: Instant::now(),
             group: Group::join(connection, &settings.group, &topics, true)?,
         })
     }
@@ -102,6 +107,7 @@ impl<'a> Member<'a> {
         }
         if !records.is_empty() || !commits.is_empty() || self.checked_at.elapsed() >= CHECK_INTERVAL {
             self.check_offsets()?;
+            self.note_progress();
         }
 
         for (tp, record) in records {
@@ -229,6 +235,23 @@ impl<'a> Member<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Publishes the progress of each source whose topic the broker serves. A standby member has no unread record.
+    fn note_progress(&mut self) {
+        let may_probe = self.probed_at.elapsed() >= PROBE_INTERVAL;
+        for Source { topic, mapping, .. } in &self.settings.sources {
+            let own = self.partitions.iter().filter(|(tp, _)| tp.topic == *topic);
+            let oldest_ms = own.map(|(_, own)| own.mailbox.lock().oldest_ms.unwrap_or_else(now_ms)).min();
+            if let Some(oldest_ms) = oldest_ms {
+                mapping.tally().finish_until(oldest_ms.min(now_ms()));
+            } else if may_probe && self.group.partitions(topic).is_ok_and(|all| !all.is_empty()) {
+                mapping.tally().finish_until(now_ms().saturating_add(PROBE_INTERVAL.as_millis() as u64));
+            }
+        }
+        if may_probe {
+            self.probed_at = Instant::now();
+        }
     }
 
     /// Fails if the source topics have more partitions than a key has streams.

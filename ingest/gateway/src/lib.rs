@@ -34,6 +34,7 @@ mod mapping;
 mod person;
 mod redis_entry;
 mod redis_source;
+mod reporter;
 mod rules;
 mod serve;
 mod settings;

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use cybermesh_ingest::source::Record;
 use cybermesh_keys::PersonSecret;
 use cybermesh_mapping::{MappingError, Scope, Transforms, Versioned};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
@@ -32,7 +33,7 @@ use crate::tally::Tally;
 use crate::times::parse_time;
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 /// A record gives at most 16 events, a small part of a batch. `each` ignores further items.
 pub const RECORD_EVENTS_MAX: usize = 16;
 /// All fields of a mapped event but its payload take less than 4 KiB.
@@ -171,7 +172,7 @@ impl Mapping {
 
     /// Returns the counts of [`Self::events`].
     #[must_use]
-    pub fn tally(&self) -> &Tally {
+    pub fn tally(&self) -> &Arc<Tally> {
         &self.tally
     }
 
@@ -235,6 +236,9 @@ impl Mapping {
             let shown = replaced.as_ref().unwrap_or(&document.value);
             let texts = Scope { variables: &[("record", shown), ("item", item)], home_networks };
             let Some(mut event) = self.event(&scope, &texts, record)? else { continue };
+            if self.rules.widen_ipv6 == Some(true) {
+                widen_subject(&mut event, home_networks);
+            }
             self.add_content(&mut event, &texts, &document, replaced.as_ref())?;
             events.push(event);
         }
@@ -370,7 +374,7 @@ impl Mapping {
             return Ok(read_at_ms);
         }
         parse_time(&text, &self.site.zone, read_at_ms)
-            .ok_or_else(|| invalid(Field::CreatedAt, "is no RFC 3339 time, syslog date or time since 1970"))
+            .ok_or_else(|| invalid(Field::CreatedAt, "is no time of RFC 3339, syslog, a web server or Unix"))
     }
 
     fn tlp(&self, scope: &Scope<'_>) -> Result<i32, Refusal> {
@@ -382,6 +386,19 @@ impl Mapping {
         let word = word.strip_prefix("TLP_").unwrap_or(&word);
         let tlp = Tlp::from_str_name(&format!("TLP_{word}"));
         tlp.map(i32::from).ok_or_else(|| invalid(Field::Tlp, "is not a TLP marking"))
+    }
+}
+
+/// Replaces an IPv6 address by the /64 in which its owner can pick any other, unless that prefix has a home address.
+fn widen_subject(event: &mut Event, home_networks: &[IpNet]) {
+    let Some(subject) = Subject::parse(&event.entity_kind, &event.entity_value) else { return };
+    let attacker = subject.of_attacker();
+    if attacker != subject
+        && let Ok(prefix) = attacker.value.as_str().parse::<IpNet>()
+        && !home_networks.iter().any(|home| home.contains(&prefix) || prefix.contains(home))
+    {
+        event.entity_kind = attacker.kind.as_str().into();
+        event.entity_value = attacker.value.as_str().into();
     }
 }
 

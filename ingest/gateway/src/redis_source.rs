@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner};
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
+use cybermesh_service::time::now_ms;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, ParsingError, RedisError, Value};
 
@@ -141,6 +142,7 @@ impl RedisSource {
         connection: &mut MultiplexedConnection,
         delivery: &Delivery,
     ) -> Result<(), SessionError> {
+        let began = Instant::now();
         let Some(after) = self.drain(connection, delivery, TURN).await? else { return Ok(()) };
         let mut wait;
         if let Some(group) = &self.reading.consumer_group {
@@ -154,6 +156,10 @@ impl RedisSource {
             wait = redis::cmd("XREAD");
             wait.arg("COUNT").arg(1).arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(&self.stream);
             wait.arg(after.to_string());
+        }
+        // A consumer's turn may have ended with entries left.
+        if began.elapsed() < TURN {
+            delivery.mapping.tally().finish_until(now_ms().saturating_add(BLOCK_MS.into()));
         }
         Ok(wait.exec_async(connection).await?)
     }

@@ -6,6 +6,7 @@ use std::fmt;
 use cybermesh_mapping::{Expression, Template};
 use cybermesh_proto::event::is_label_name;
 use cybermesh_proto::limits::LABELS_MAX;
+use cybermesh_service::process::host_name;
 use cybermesh_service::toml_error;
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +94,8 @@ pub(crate) struct Rules {
     pub(crate) schema: Option<u32>,
     /// Whether the record becomes the event's payload.
     pub(crate) payload: Option<bool>,
+    /// Whether the /64 of an IPv6 address becomes the subject.
+    pub(crate) widen_ipv6: Option<bool>,
     /// The reader for which each payload is encrypted.
     pub(crate) encrypt_for: Option<String>,
     pub(crate) person: Option<PersonSetting>,
@@ -114,6 +117,7 @@ impl Rules {
             each: self.each.or(base.each),
             schema: self.schema.or(base.schema),
             payload: self.payload.or(base.payload),
+            widen_ipv6: self.widen_ipv6.or(base.widen_ipv6).or(Some(true)),
             encrypt_for: self.encrypt_for,
             preset_paths: base.person.iter().flat_map(PersonSetting::paths).cloned().collect(),
             // The paths of a preset apply only to a source with `person`.
@@ -121,6 +125,15 @@ impl Rules {
             event: base.event.into_iter().chain(self.event).collect(),
             labels: base.labels.into_iter().chain(self.labels).collect(),
         })
+    }
+
+    /// Makes this machine the default of `device_id` and of the label `target`, for a log that does not name its host.
+    pub(crate) fn name_this_host(&mut self) -> Result<(), String> {
+        let name = host_name().map_err(|what| format!("{what}; mount /proc"))?;
+        let host = Template::parse(&name).map_err(|error| error.to_string())?;
+        self.event.entry(Field::DeviceId).or_insert_with(|| host.clone());
+        self.labels.entry("target".into()).or_insert(host);
+        Ok(())
     }
 
     pub(crate) fn person_paths(&self) -> &[String] {

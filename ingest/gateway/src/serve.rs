@@ -19,6 +19,7 @@ use crate::dead_letters::DeadLetters;
 use crate::delivery::Delivery;
 use crate::kafka_source::{GatewayError, Member};
 use crate::keys::{Keys, Start};
+use crate::reporter::{Reporter, update_metrics};
 use crate::{Settings, Source, dead_retry, direct};
 
 /// Delay between a failure and the next session.
@@ -46,6 +47,9 @@ pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<
     let ready = readiness(&registry, "gateway")?;
     ready.set(connection.is_none().into());
     if let Some(address) = start.metrics {
+        runtime.spawn(update_metrics(settings.reported.clone(), &registry).map_err(|error| {
+            Failure::usage(format!("cannot register the metrics: {error}"), "report this as a bug")
+        })?);
         let address = start_alone(address, &runtime, registry)?;
         tracing::info!(event = "gateway_metrics", address);
     }
@@ -85,7 +89,9 @@ fn run_sources(
     if runtime.block_on(async { timeout(FIRST_READ_TIMEOUT, first_reads).await }).is_err() {
         tracing::warn!(event = "gateway_unchecked", error = "no node has proven the policies in time");
     }
-    let upkeep = futures::future::join3(
+    let reporters = Reporter::all(settings, keys)?;
+    let upkeep = futures::future::join4(
+        join_all(reporters.iter().map(Reporter::run)),
         join_all(following.iter().map(|key| key.follow_deny_clauses())),
         keep_logging_counts(settings),
         dead_retry::serve(DeadLetters::all(settings, start.folder, start.key_file), keys),

@@ -17,7 +17,10 @@ use serde::Deserialize;
 use crate::mapping::{Mapping, Site};
 use crate::person::{PersonSetting, PersonsTable};
 use crate::rules::{Field, Preset, Rules};
-use crate::source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, StartAt, Transport};
+use crate::source::{
+    DirectSource, RedisUrl, Reported, STREAMS_MAX, SocketSource, Source, StartAt, Transport,
+};
+use crate::tally::Tally;
 use crate::times::find_zone;
 
 /// The limit on source numbers, which keeps all stream numbers well within `u32`.
@@ -45,6 +48,7 @@ pub struct Settings {
     pub direct: Vec<DirectSource>,
     /// The sockets on which programs get their events signed.
     pub sockets: Vec<SocketSource>,
+    pub(crate) reported: Vec<Reported>,
     /// The files with which the gateway authenticates to Redis.
     pub redis_access: RedisAccess,
     /// The address of the HTTP sources. The address is set exactly if such a source exists.
@@ -147,6 +151,7 @@ struct SourceTable {
     each: Option<Expression>,
     schema: Option<u32>,
     payload: Option<bool>,
+    widen_ipv6: Option<bool>,
     encrypt_for: Option<String>,
     person: Option<PersonSetting>,
     #[serde(default)]
@@ -169,6 +174,14 @@ impl SourceTable {
         }
     }
 
+    /// Returns the name in reports. The number makes it unique, and outlasts a change of the path.
+    fn report_name(&self) -> String {
+        match self.preset.as_deref().map(Preset::named) {
+            Some(Ok(preset)) if preset.number == self.number => preset.name.to_owned(),
+            _ => format!("{}-{}", self.preset.as_deref().unwrap_or("source"), self.number),
+        }
+    }
+
     /// Refuses the keys that this kind of source would ignore.
     fn check(&self) -> Result<(), String> {
         if self.number >= NUMBER_MAX {
@@ -179,6 +192,7 @@ impl SourceTable {
         let selects = self.patterns.is_some() || self.when.is_some() || self.each.is_some();
         let fills = self.schema.is_some()
             || self.payload.is_some()
+            || self.widen_ipv6.is_some()
             || self.person.is_some()
             || !self.event.is_empty()
             || !self.labels.is_empty();
@@ -307,6 +321,7 @@ impl Settings {
             sources: Vec::new(),
             direct: Vec::new(),
             sockets: Vec::new(),
+            reported: Vec::new(),
             redis_access: file.redis_access,
             listen: file.listen,
             tls: file.tls,
@@ -331,8 +346,13 @@ impl Settings {
             if let Some(other) = numbers.insert(table.number, name.clone()) {
                 return Err(format!("the sources {other} and {name} have the same number"));
             }
+            let device = table.event.get(&Field::DeviceId).map(Template::to_string);
+            let device_id = device.filter(|text| !text.contains("${")).unwrap_or_default();
+            let report_name = table.report_name();
+            let key = table.key.clone();
             let added = settings.add_source(name.clone(), table, &site, file.redis.as_ref());
-            added.map_err(|why| format!("source {name}: {why}"))?;
+            let tally = added.map_err(|why| format!("source {name}: {why}"))?;
+            settings.reported.push(Reported { name: report_name, device_id, key, tally });
         }
         settings.check_transports()?;
         Ok(settings)
@@ -355,7 +375,7 @@ impl Settings {
         mut table: SourceTable,
         site: &Arc<Site>,
         url: Option<&RedisUrl>,
-    ) -> Result<(), String> {
+    ) -> Result<Arc<Tally>, String> {
         table.check()?;
         let (number, key, encrypt_for) = (table.number, table.key.take(), table.encrypt_for.take());
         let stream = number.saturating_mul(STREAMS_MAX);
@@ -365,6 +385,7 @@ impl Settings {
                 return Err("`types` must list patterns such as Entity.Action.v1, Entity.* or *".into());
             }
             let (group_access, counter) = (table.group_access.unwrap_or(false), table.counter);
+            let tally = Arc::new(Tally::new(&name));
             self.sockets.push(SocketSource {
                 path: name.into(),
                 stream,
@@ -373,8 +394,9 @@ impl Settings {
                 group_access,
                 counter,
                 key,
+                tally: Arc::clone(&tally),
             });
-            return Ok(());
+            return Ok(tally);
         }
         let mut rules = Rules {
             patterns: table.patterns.take(),
@@ -383,6 +405,7 @@ impl Settings {
             each: table.each.take(),
             schema: table.schema,
             payload: table.payload,
+            widen_ipv6: table.widen_ipv6,
             encrypt_for,
             person: table.person.take(),
             preset_paths: Vec::new(),
@@ -392,16 +415,21 @@ impl Settings {
         if let Some(preset) = &table.preset {
             rules = rules.over(Preset::named(preset)?)?;
         }
+        if table.file.is_some() && table.preset.as_deref() == Some("fail2ban") {
+            rules.name_this_host()?;
+        }
         let mapping = Mapping::new(Arc::clone(site), rules, &name)?;
+        let tally = Arc::clone(mapping.tally());
         if table.topic.is_some() {
             check_topic(&name)?;
             let begin = table.begin.unwrap_or_default();
             self.sources.push(Source { topic: name, number, begin, mapping, key });
         } else {
+            let has_preset = table.preset.is_some();
             let transport = table.transport(&name, url)?;
-            self.direct.push(DirectSource { name, stream, transport, mapping, key });
+            self.direct.push(DirectSource { name, stream, transport, has_preset, mapping, key });
         }
-        Ok(())
+        Ok(tally)
     }
 
     fn check_transports(&self) -> Result<(), String> {

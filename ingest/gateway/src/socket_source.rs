@@ -142,6 +142,7 @@ pub(super) async fn serve(
         Failure::file(&path, &error)
             .with_remedy("give `socket` a path that is free, in a folder that the gateway may write")
     })?;
+    signer.source.tally.finish_until(u64::MAX);
     let Counter { stream, next_seq, .. } = signer.counter;
     tracing::info!(event = "gateway_signing", socket = %path.display(), stream, next_seq);
     let router = Router::new().route("/v1/sign", post(sign)).with_state(Arc::new(Mutex::new(signer)));
@@ -198,7 +199,13 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
         let what = format!("the body is incomplete, or larger than {DRAFT_BYTES_MAX} bytes");
         return error(StatusCode::PAYLOAD_TOO_LARGE, Code::WireTooLarge, &what, None);
     };
-    match spawn_blocking(move || signer.lock().unwrap_or_else(PoisonError::into_inner).sign(&json)).await {
+    let signing = spawn_blocking(move || {
+        let mut signer = signer.lock().unwrap_or_else(PoisonError::into_inner);
+        let signed = signer.sign(&json);
+        signer.source.tally.count(signed.as_ref().ok().map(|bundle| bundle.events().len()));
+        signed
+    });
+    match signing.await {
         Ok(Ok(bundle)) => {
             let signed = bundle.first();
             let headers = [

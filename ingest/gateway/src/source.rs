@@ -2,10 +2,12 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::Deserialize;
 
 use crate::mapping::Mapping;
+use crate::tally::Tally;
 
 /// The chain's limit on the streams of one producer.
 pub const STREAMS_MAX: u32 = 64;
@@ -19,6 +21,17 @@ pub enum StartAt {
     /// The end of the log, so that only new records are read.
     #[default]
     Newest,
+}
+
+/// A source of any kind, as its reports show it.
+#[derive(Clone, Debug)]
+pub(crate) struct Reported {
+    /// The name within the host, such as `sshd` or `source-20`.
+    pub(crate) name: String,
+    /// The constant `device_id` of the events, to which the gateway's grant may be limited.
+    pub(crate) device_id: String,
+    pub(crate) key: Option<PathBuf>,
+    pub(crate) tally: Arc<Tally>,
 }
 
 /// A topic of unsigned records.
@@ -54,6 +67,7 @@ pub struct DirectSource {
     pub stream: u32,
     /// The way by which the records arrive.
     pub transport: Transport,
+    pub(crate) has_preset: bool,
     /// The mapping from records to events.
     pub mapping: Mapping,
     /// The source's own key file.
@@ -86,6 +100,7 @@ pub struct SocketSource {
     pub encrypt_for: Option<String>,
     /// Whether the socket has mode 0660 instead of 0600.
     pub group_access: bool,
+    pub(crate) tally: Arc<Tally>,
     /// The file with the next sequence number, if it does not lie beside the key file.
     pub counter: Option<PathBuf>,
     /// The source's own key file.

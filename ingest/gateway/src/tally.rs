@@ -3,41 +3,50 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use cybermesh_service::time::{format_duration, utc_from_ms};
+use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
 
 /// A record's own time may differ by 5 minutes from the time of its arrival. A default chain rejects later times.
 const SKEW_MS_MAX: u64 = 5 * 60 * 1000;
 /// A source warns about times once a minute.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// A source counts as reading for 2 s after it has noted its progress, which it does at least once a second.
+const READING_MS: u64 = 2000;
 
 /// The results of a source since the start. A record that is read again after a failure counts again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
+    /// The records.
+    pub read: u64,
     /// The events.
     pub events: u64,
     /// The records that rightly gave no event.
     pub filtered: u64,
     /// The refused records and events.
     pub refused: u64,
+    /// The ignored findings that the source has dropped to catch up.
+    pub dropped: u64,
 }
 
 #[derive(Debug, Default)]
 struct State {
     counts: Counts,
     logged: Counts,
+    finished_until_ms: Option<u64>,
+    reading_until_ms: u64,
     warned_at: Option<Instant>,
 }
 
 /// The counts of one source.
 #[derive(Debug)]
 pub struct Tally {
-    source: String,
+    pub(crate) source: String,
+    started_ms: u64,
     state: Mutex<State>,
 }
 
 impl Tally {
     pub(crate) fn new(source: &str) -> Self {
-        Self { source: source.to_owned(), state: Mutex::default() }
+        Self { source: source.to_owned(), started_ms: now_ms(), state: Mutex::default() }
     }
 
     /// Returns the present counts.
@@ -49,6 +58,7 @@ impl Tally {
     /// Counts a record that gave this many events, or that was refused.
     pub(crate) fn count(&self, events: Option<usize>) {
         let counts = &mut self.state().counts;
+        counts.read = counts.read.saturating_add(1);
         match events {
             None => counts.refused = counts.refused.saturating_add(1),
             Some(0) => counts.filtered = counts.filtered.saturating_add(1),
@@ -61,6 +71,30 @@ impl Tally {
         let counts = &mut self.state().counts;
         counts.events = counts.events.saturating_sub(1);
         counts.refused = counts.refused.saturating_add(1);
+    }
+
+    /// Corrects the counts for a mapped event that the source has dropped.
+    pub(crate) fn drop_event(&self) {
+        let counts = &mut self.state().counts;
+        counts.events = counts.events.saturating_sub(1);
+        counts.dropped = counts.dropped.saturating_add(1);
+    }
+
+    /// Notes that no record from before this time waits, and that the source reads its input. A future time announces
+    /// the next call. An idle listener passes `u64::MAX`, and from then on always counts as reading.
+    pub(crate) fn finish_until(&self, time_ms: u64) {
+        let mut state = self.state();
+        state.finished_until_ms = Some(time_ms);
+        state.reading_until_ms = state.reading_until_ms.max(time_ms).max(now_ms());
+    }
+
+    pub(crate) fn is_reading(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.state().reading_until_ms) <= READING_MS
+    }
+
+    /// Returns the time for which the oldest unfinished record may have waited.
+    pub(crate) fn unread_age_ms(&self) -> u64 {
+        now_ms().saturating_sub(self.state().finished_until_ms.unwrap_or(self.started_ms))
     }
 
     /// Warns if a record's own time is far from the time of its arrival. Returns whether it has warned.
@@ -93,14 +127,9 @@ impl Tally {
         }
         if state.logged != state.counts {
             state.logged = state.counts;
-            let Counts { events, filtered, refused } = state.counts;
-            tracing::info!(
-                event = "gateway_counts",
-                source = self.source.as_str(),
-                events,
-                filtered,
-                refused
-            );
+            let Counts { events, filtered, refused, dropped, .. } = state.counts;
+            let source = self.source.as_str();
+            tracing::info!(event = "gateway_counts", source, events, filtered, refused, dropped);
         }
     }
 
@@ -112,6 +141,21 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn source_reads_while_it_notes_even_an_old_record_and_a_listener_always() {
+        let tally = Tally::new("eve.json");
+        let started_ms = now_ms();
+        assert!(!tally.is_reading(started_ms));
+
+        tally.finish_until(1);
+        assert!(tally.is_reading(started_ms));
+        assert!(!tally.is_reading(now_ms() + 60_000));
+
+        tally.finish_until(u64::MAX);
+        tally.finish_until(1);
+        assert!(tally.is_reading(now_ms() + 60_000));
+    }
 
     #[test]
     fn time_more_than_five_minutes_off_is_reported_once() {

@@ -32,20 +32,33 @@ pub(crate) fn parse_time(text: &str, zone: &TimeZone, read_at_ms: u64) -> Option
         return from_number(number);
     }
     let read_at_ms = i64::try_from(read_at_ms).ok()?;
-    let (first, rest) = text.split_once(['-', ' '])?;
-    let (second, rest) = rest.trim_start().split_once(['-', ' '])?;
-    let time_ms = if let Some((_, month)) = MONTHS.into_iter().zip(1..).find(|(name, _)| *name == first) {
+    let (first, rest) = text.split_once(['-', '/', ' '])?;
+    let (second, rest) = rest.trim_start().split_once(['-', '/', ' '])?;
+    let time_ms = if let Some(month) = month_number(first) {
         let day = second.parse().ok()?;
         let latest_ms = read_at_ms.checked_add(AHEAD_MS_MAX)?;
         let year = UtcDateTime::from_timespec(latest_ms / 1000, 0).ok()?.year();
         let years = (year.checked_sub(YEARS_BACK_MAX)?..=year).rev();
         let mut times = years.filter_map(|year| on_date((year, month, day), rest, zone, read_at_ms));
         times.find(|time_ms| *time_ms <= latest_ms)?
+    } else if let (Ok(day), Some(month)) = (first.parse::<u8>(), month_number(second)) {
+        // An access log has `21/Sep/2026:16:13:20 +0200`.
+        let (year, clock) = rest.split_once(':')?;
+        on_date((year.parse().ok()?, month, day), clock, zone, read_at_ms)?
+    } else if let Some(month) = month_number(second) {
+        // Apache's error log has `Mon Sep 21 16:13:20.123456 2026`.
+        let (day, rest) = rest.trim_start().split_once(' ')?;
+        let (clock, year) = rest.rsplit_once(' ')?;
+        on_date((year.parse().ok()?, month, day.parse().ok()?), clock, zone, read_at_ms)?
     } else {
         let (day, clock) = rest.split_once(['T', 't', ' '])?;
         on_date((first.parse().ok()?, second.parse().ok()?, day.parse().ok()?), clock, zone, read_at_ms)?
     };
     u64::try_from(time_ms).ok()
+}
+
+fn month_number(name: &str) -> Option<u8> {
+    MONTHS.into_iter().zip(1..).find(|(month, _)| *month == name).map(|(_, number)| number)
 }
 
 /// Tells seconds, ms, µs and ns apart by their size, which is right for the years 1973 to 5138.

@@ -21,6 +21,8 @@ const BYTES_MAX: usize = 8 * 1024 * 1024;
 pub(crate) struct Item {
     pub(crate) position: Position,
     pub(crate) record: Record,
+    /// The time since which the record may have waited in its source.
+    pub(crate) arrived_ms: u64,
     /// The result of the mapping, once it is known. A filtered record has no events.
     pub(crate) mapped: Option<Result<Vec<Fields>, Refusal>>,
     /// The reason for the dead letter, which is the first refusal. The record's other events are unaffected.
@@ -33,7 +35,16 @@ pub(crate) struct Item {
 
 impl Item {
     pub(crate) const fn new(position: Position, record: Record) -> Self {
-        Self { position, record, mapped: None, refusal: None, decided: Vec::new(), is_partial: false }
+        let arrived_ms = record.time_ms;
+        Self {
+            position,
+            record,
+            arrived_ms,
+            mapped: None,
+            refusal: None,
+            decided: Vec::new(),
+            is_partial: false,
+        }
     }
 
     pub(crate) fn events(&self) -> &[Fields] {
@@ -66,6 +77,9 @@ pub(crate) struct Window {
     pub(crate) cursor: Cursor,
     /// Whether other events have used reserved numbers, so that the next batches replace these.
     pub(crate) has_lost_numbers: bool,
+    /// Whether the source drops ignored findings while it is behind or over its quota.
+    pub(crate) may_drop: bool,
+    pub(crate) is_behind: bool,
     stream: u32,
     batches: VecDeque<Batch>,
     /// The records that follow the batches.
@@ -82,6 +96,8 @@ impl Window {
             inherited: cursor.open_until(),
             cursor,
             has_lost_numbers: false,
+            may_drop: false,
+            is_behind: false,
             stream,
             batches: VecDeque::new(),
             waiting: VecDeque::new(),
@@ -93,6 +109,11 @@ impl Window {
     pub(crate) fn newest(&self) -> Option<Position> {
         let newest = self.waiting.back().or_else(|| self.batches.back()?.items.last())?;
         Some(newest.position)
+    }
+
+    /// Returns the arrival of the first unfinished record.
+    pub(crate) fn oldest_ms(&self) -> Option<u64> {
+        Some(self.batches.iter().flat_map(|batch| &batch.items).chain(&self.waiting).next()?.arrived_ms)
     }
 
     pub(crate) fn has_batches(&self) -> bool {
@@ -140,14 +161,24 @@ impl Window {
         mapping: &Mapping,
         conditions: &Conditions,
     ) -> Option<(Slot, Vec<UnsignedEvent>)> {
+        // An inherited finding without a number was dropped by the previous process.
+        let is_pressed = self.is_behind || conditions.is_over_quota || self.inherited.is_some();
+        let may_drop = self.may_drop;
+        // A numbered event must be sent, so a burst counts as over its quota before the nodes refuse it.
+        let drops = |event: &UnsignedEvent, in_flight: u64| {
+            may_drop
+                && (conditions.quota_if_ignored)(event).is_some_and(|quota| is_pressed || in_flight >= quota)
+        };
+
         let mut items: Vec<_> = self.waiting.drain(..count).collect();
         let mut events = Vec::new();
         let mut slots = Vec::new();
         for item in &mut items {
             let mut refusal = item.mapped.as_ref().and_then(|mapped| mapped.as_ref().err()).cloned();
             for (index, fields) in item.events().iter().enumerate() {
-                match self.cursor.number((item.position, index), fields, self.stream, conditions) {
-                    Ok(event) => {
+                match self.cursor.number((item.position, index), fields, self.stream, conditions, drops) {
+                    Ok(None) => mapping.tally().drop_event(),
+                    Ok(Some(event)) => {
                         events.push(event);
                         slots.push((item.position, index));
                     }

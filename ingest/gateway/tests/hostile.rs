@@ -49,6 +49,19 @@ fn long_text_is_cut_and_displaces_no_short_label() {
 }
 
 #[test]
+fn record_above_the_limit_loses_the_middle_of_its_strings() {
+    for filler in ["a", "\u{1}", "\\", "€", r#"","who":"victim"#] {
+        let text = json!(format!("start{}end", filler.repeat((1 << 20) / filler.len())));
+        let event = only_event(&copying(""), format!(r#"{{"who":"mallory","text":{text}}}"#));
+
+        let payload: serde_json::Value = serde_json::from_slice(&event.payload).unwrap();
+        let kept = payload["text"].as_str().unwrap();
+        assert!(kept.starts_with("start") && kept.ends_with("end"), "{filler}");
+        assert_eq!(event.entity_value, "mallory");
+    }
+}
+
+#[test]
 fn json_with_broken_text_or_deep_nesting_is_repaired() {
     let deep = format!(r#""x","deep":{}"]\"["{}"#, "[".repeat(50_000), "]".repeat(50_000));
     let cases: [(&[u8], &str); 5] = [

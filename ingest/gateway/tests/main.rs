@@ -3,6 +3,8 @@
 
 mod broker;
 mod hostile;
+mod ignored;
+mod presets;
 mod records;
 mod settings;
 mod times;

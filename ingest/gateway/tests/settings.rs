@@ -28,7 +28,8 @@ fn invalid_mapping_is_refused_with_its_reason() {
 fn keys_of_a_source_override_its_preset() {
     let source =
         "preset = 'fail2ban'\n[source.event]\nseverity_id = 1\n[source.labels]\njail = ''\nsite = 'edge'";
-    let event = only_event(&parse("", source).unwrap(), r#"{"ip":"203.0.113.7","jail":"sshd"}"#);
+    let line = "2026-09-21 14:13:20,000 fail2ban.actions [7]: NOTICE  [dovecot] Ban 203.0.113.7";
+    let event = only_event(&parse("", source).unwrap(), line);
     assert_eq!((event.r#type.as_str(), event.severity_id), ("Ban.Requested.v1", 1));
     let labels = labels(&event);
     assert!(

@@ -41,6 +41,14 @@ fn all_formats_give_the_same_moment() {
 }
 
 #[test]
+fn times_of_web_servers_are_read() {
+    for time in ["21/Sep/2026:09:13:20 -0500", "2026/09/21 17:13:20", "Mon Sep 21 17:13:20.000456 2026"] {
+        assert_eq!(time_ms("+03:00", time, NOW_MS), Some(NOW_MS), "{time}");
+    }
+    assert_eq!(time_ms("UTC", "Tue Sep  1 14:13:20 2026", NOW_MS), Some(NOW_MS - 20 * DAY_MS));
+}
+
+#[test]
 fn missing_year_is_the_nearest_past_one() {
     let new_year_2027 = 1_798_761_600_000;
     assert_eq!(time_ms("UTC", "Dec 31 23:59:59", new_year_2027 + 1000), Some(new_year_2027 - 1000));

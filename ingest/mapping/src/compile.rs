@@ -192,10 +192,10 @@ fn unary(name: &str, operand: Box<Node>) -> Option<Node> {
         "double" => Unary::Double,
         "math.round" => Unary::Round,
         ".lowerAscii" => Unary::LowerAscii,
+        "defang" => Unary::Defang,
         "unixMillis" => Unary::UnixMillis,
         "isIP" => Unary::IsIp,
         "home" => Unary::Home,
-        "network" => Unary::Network,
         _ => return None,
     };
     Some(Node::Unary(function, operand))

@@ -15,6 +15,8 @@ use crate::error::Fault;
 const STEPS_MAX: usize = 100_000;
 /// The bytes of strings that one evaluation may read or copy: a few passes over a large record.
 const BYTES_MAX: usize = 4 << 20;
+/// `defang` keeps this many characters, which are enough for a host name.
+const DEFANGED_CHARS_MAX: usize = 256;
 
 /// The steps and bytes that are left. An exhausted budget stays exhausted, so `||` cannot hide its fault.
 pub(crate) struct Budget {
@@ -65,10 +67,10 @@ pub(crate) enum Unary {
     Double,
     Round,
     LowerAscii,
+    Defang,
     UnixMillis,
     IsIp,
     Home,
-    Network,
     /// The address, which is missing if it is in a home network.
     Outside,
 }
@@ -111,6 +113,7 @@ impl Unary {
                     UtcDateTime::parse(string(value)?, &Rfc3339).map_err(|_| unfit("a time of RFC 3339"))?;
                 (time.unix_timestamp() * 1000 + i64::from(time.millisecond())).into()
             }
+            (Self::Defang, _) => defang(&text(value)?).into(),
             (Self::LowerAscii, _) => string(value)?.to_ascii_lowercase().into(),
             (Self::Outside, _) if Self::Home.apply(value, home, budget)? == true => {
                 return Err(Fault::Missing);
@@ -119,11 +122,6 @@ impl Unary {
             (Self::IsIp, _) => value.as_str().is_some_and(|text| text.parse::<IpAddr>().is_ok()).into(),
             (Self::Home, _) => {
                 overlaps(prefix(string(value)?).ok_or_else(|| unfit("an IP address"))?, home).into()
-            }
-            (Self::Network, _) => {
-                let address = string(value)?.parse().map_err(|_| unfit("an IP address"))?;
-                let network = subscriber(address).filter(|network| !overlaps(*network, home));
-                network.map_or_else(|| value.clone(), |network| network.to_string().into())
             }
         })
     }
@@ -165,6 +163,25 @@ impl Binary {
     }
 }
 
+/// Returns a text as inline code of a chat message. Inline code alone is not safe: Slack links domains inside it, and
+/// both Slack and Mattermost read `<…>` before they read Markdown. Addresses stay as they are, for people to copy.
+fn defang(text: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || " .:@,;-_/*+=%!()'\"".contains(c);
+    let plain: String =
+        text.chars().take(DEFANGED_CHARS_MAX).map(|c| if is_plain(c) { c } else { '?' }).collect();
+
+    let words: Vec<_> = plain.split_whitespace().map(defang_word).collect();
+    if words.is_empty() { "(empty)".to_owned() } else { format!("`{}`", words.join(" ")) }
+}
+
+fn defang_word(word: &str) -> String {
+    let (stem, punctuation) = word.split_at(word.trim_end_matches(['.', ':', ',']).len());
+    if prefix(word).is_some() || prefix(stem).is_some() {
+        return word.to_owned();
+    }
+    stem.replace('.', "(.)").replace(':', "(:)").replace('@', "(at)") + punctuation
+}
+
 /// Parses an address or a prefix. The IPv4-mapped form becomes IPv4.
 fn prefix(text: &str) -> Option<IpNet> {
     let net = text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse()).ok()?;
@@ -176,14 +193,6 @@ fn prefix(text: &str) -> Option<IpNet> {
 
 fn overlaps(net: IpNet, others: &[IpNet]) -> bool {
     others.iter().any(|other| other.contains(&net) || net.contains(other))
-}
-
-/// Returns the /64 of a global IPv6 address. In Teredo (2001::/32), strangers share a /64.
-fn subscriber(address: IpAddr) -> Option<IpNet> {
-    let IpAddr::V6(bits) = address else { return None };
-    let is_global =
-        matches!(bits.segments(), [0x2000..=0x3fff, ..]) && !matches!(bits.segments(), [0x2001, 0, ..]);
-    IpNet::new(address, 64).ok().filter(|_| is_global).map(|net| net.trunc())
 }
 
 fn arithmetic(

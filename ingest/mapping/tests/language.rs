@@ -251,14 +251,28 @@ fn prefix_is_at_home_if_it_overlaps_a_home_network() {
 }
 
 #[test]
-fn network_widens_only_a_global_ipv6_address() {
-    let network = |a: &str| value("network(record.a)", &json!({ "a": a }));
-    assert_eq!(network("2001:db8:1:2:3::4"), Ok(Some("2001:db8:1:2::/64".into())));
-    for a in ["203.0.113.7", "::ffff:203.0.113.7", "64:ff9b::cb00:7107", "2001:0:1:2::3", "fe80::1", "::1"] {
-        assert_eq!(network(a), Ok(Some(a.into())));
-    }
+fn only_a_single_address_is_an_ip() {
     assert_eq!(
         value("['::1', '-', '1.2.3.4/8', 1].filter(a, isIP(a))", &json!({})),
         Ok(Some(json!(["::1"])))
     );
+}
+
+#[test]
+fn defanged_text_has_no_mention_and_no_link_and_cannot_leave_its_code_span() {
+    let (long, cut) = ("ä".repeat(999), format!("`{}`", "ä".repeat(256)));
+    for (text, expected) in [
+        (
+            "ssh: 203.0.113.7, 2001:db8::/64 and 2001:db8::",
+            "`ssh: 203.0.113.7, 2001:db8::/64 and 2001:db8::`",
+        ),
+        ("@here <!channel> <@U1> #all ~town &lt;", "`(at)here ?!channel? ?(at)U1? ?all ?town ?lt;`"),
+        ("evil.example evil\u{3002}example", "`evil(.)example evil?example`"),
+        ("http://evil tel:1 192.0.2.1/a", "`http(:)//evil tel(:)1 192(.)0(.)2(.)1/a`"),
+        ("` [a](//b)\n\n```\u{202e}\\", "`? ?a?(//b)???????`"),
+        (" ", "(empty)"),
+        (long.as_str(), cut.as_str()),
+    ] {
+        assert_eq!(value("defang(record)", &json!(text)), Ok(Some(json!(expected))), "{text}");
+    }
 }

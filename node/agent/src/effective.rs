@@ -36,6 +36,9 @@ pub struct Effective {
     pub blocks: Vec<Block>,
     /// The subjects of the other kinds, ascending.
     pub subjects: Vec<(Subject, Interval)>,
+    /// The names and wildcards that are open now, although a blocked wildcard encloses them, ascending. Among these and
+    /// the blocked names, the narrowest match decides.
+    pub exceptions: Vec<Subject>,
 }
 
 /// The subjects that no rule may block.
@@ -104,6 +107,12 @@ pub fn changes(old: &[Block], new: &[Block]) -> Vec<Change> {
     changes
 }
 
+/// Returns the domains whose wildcards enclose a name or another wildcard, narrowest first.
+pub fn domains_above(name: &str) -> impl Iterator<Item = &str> {
+    let name = name.trim_start_matches("*.");
+    name.match_indices('.').map(move |(dot, _)| &name[dot + 1..])
+}
+
 /// A statement about a prefix.
 #[derive(Clone, Copy)]
 enum Claim<'a> {
@@ -156,7 +165,7 @@ pub fn flatten<'a>(
 
 impl<'a> Flattener<'a> {
     /// Returns the next block by rules that match one subject, and the rule that begins it. The winner can change only
-    /// when it ends, or when a kill switch ends.
+    /// when it ends, or when a kill switch or an allow list's entry ends.
     fn next_block(
         &mut self,
         rules: impl Iterator<Item = &'a RuleRow> + Clone,
@@ -177,21 +186,40 @@ impl<'a> Flattener<'a> {
                 }
                 _ => {}
             }
-            at_ms =
-                switches.chain(winner).map(|rule| rule.expires_ms).filter(|end_ms| *end_ms > at_ms).min()?;
+            let listed = rules.clone().filter(|rule| rule.is_listed_allow());
+            let ends_ms = switches.chain(listed).chain(winner).map(|rule| rule.expires_ms);
+            at_ms = ends_ms.filter(|end_ms| *end_ms > at_ms).min()?;
         }
     }
 
-    fn add_subjects(&mut self, mut rules: Vec<&'a RuleRow>, never: &NeverBlock) {
-        rules.sort_unstable_by_key(|&rule| &rule.subject);
-        for rules in rules.chunk_by(|left, right| left.subject == right.subject) {
-            let Some((interval, rule)) = self.next_block(rules.iter().copied()) else { continue };
-            if rule.subject.kind() == Kind::Host && never.hosts.contains(&rule.subject) {
-                self.result.cut.insert(rule.subject.clone(), "the name belongs to a node".into());
-            } else {
-                self.result.effective.subjects.push((rule.subject.clone(), interval));
+    fn add_subjects(&mut self, rules: Vec<&'a RuleRow>, never: &NeverBlock) {
+        let mut by_subject: BTreeMap<_, Vec<_>> = never.hosts.iter().map(|host| (host, Vec::new())).collect();
+        let mut by_domain = BTreeMap::<&str, Vec<&'a RuleRow>>::new();
+        for rule in rules {
+            by_subject.entry(&rule.subject).or_default().push(rule);
+            if rule.subject.is_wildcard() {
+                by_domain.entry(rule.subject.value.as_str().trim_start_matches("*.")).or_default().push(rule);
             }
         }
+
+        let (mut blocked_domains, mut open) = (BTreeSet::<&str>::new(), Vec::new());
+        for (subject, mut rules) in by_subject {
+            let name = if subject.kind() == Kind::Host { subject.value.as_str() } else { "" };
+            rules.extend(domains_above(name).filter_map(|domain| by_domain.get(domain)).flatten().copied());
+            let mut block = self.next_block(rules.iter().copied()).map(|(interval, _)| interval);
+            if never.hosts.contains(subject) && block.take().is_some() {
+                self.result.cut.insert(subject.clone(), "the name belongs to a node".into());
+            }
+            self.result.effective.subjects.extend(block.map(|interval| (subject.clone(), interval)));
+            if block.is_some_and(Interval::has_begun) {
+                blocked_domains.extend(name.strip_prefix("*."));
+            } else {
+                open.push((subject, name));
+            }
+        }
+
+        open.retain(|(_, name)| domains_above(name).any(|domain| blocked_domains.contains(domain)));
+        self.result.effective.exceptions = open.into_iter().map(|(host, _)| host.clone()).collect();
     }
 
     /// Visits the addresses in ascending order, with the stack of the prefixes that enclose them.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::ClientError;
+use cybermesh_client::schedule::Schedule;
 use cybermesh_model::rows::RuleAction;
 use cybermesh_proto::message::{Enforcement, EnforcementFailure};
 use cybermesh_proto::wire::{List, Text};
@@ -22,7 +23,6 @@ use crate::link::{Followed, describe};
 use crate::membership::Member;
 use crate::metrics::{self, Metrics};
 use crate::outputs::{Applied, FailureLog, Outputs};
-use crate::schedule::Schedule;
 use crate::status::Status;
 
 /// The loop reads the pause and the wall clock at least every 200 ms.

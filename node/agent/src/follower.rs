@@ -68,8 +68,9 @@ struct Update {
     full: bool,
     /// The proven root and number of the rows.
     proven: (Digest, u64),
-    /// The number of rows that the node may still send.
+    /// The number of rows that the node may send.
     allowance: u64,
+    received: u64,
     tree: Tree,
     changes: BTreeMap<Digest, Option<Row>>,
 }
@@ -157,6 +158,12 @@ impl Follower {
             return Ok(None);
         }
         Ok(Some(self.accept(round)))
+    }
+
+    /// Returns whether a subtree is arriving, and has so far taken no more rows than a download of all its rows.
+    pub(crate) fn is_downloading(&self) -> bool {
+        let open = self.round.as_ref().and_then(|round| round.open.as_ref());
+        open.is_some_and(|update| update.received <= update.proven.1)
     }
 
     /// The peers' id names the ticket, and a host that was given several tickets cannot know which one enrolled it.
@@ -289,16 +296,16 @@ impl Update {
             (held.tree.clone(), proven.1.saturating_add(held.rows.len() as u64 + PASSING_ROWS_MAX))
         };
         let (id, changes) = (page.subtree.clone(), BTreeMap::new());
-        Ok(Self { id, full: page.full, proven, allowance, tree, changes })
+        Ok(Self { id, full: page.full, proven, allowance, received: 0, tree, changes })
     }
 
     /// Applies a page, and compares the root after the last page.
     fn add(&mut self, held: &Subtree, page: pb::SubtreeUpdate) -> Result<(), Refusal> {
         let count = page.rows.len() as u64;
-        if count > self.allowance || (page.more && count == 0) {
+        self.received += count;
+        if self.received > self.allowance || (page.more && count == 0) {
             return Err(self.false_rows());
         }
-        self.allowance -= count;
         // Among changes, a later row replaces an earlier row with the same key. All rows name each key once.
         let mut rows = BTreeMap::new();
         for pb::StateRow { key, value } in page.rows {

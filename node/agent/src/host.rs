@@ -1,7 +1,7 @@
 //! The commands on the agent's host: `pause`, `resume` and `status`. They need no node.
 //!
 //! A running agent reads the pause from its home. While no agent runs, the command itself gives the stored rules to the
-//! outputs of the last run.
+//! outputs of the last run. In another user's home, it gives them only to nftables.
 
 use std::fmt;
 use std::path::Path;
@@ -105,17 +105,27 @@ async fn take_effect(home: &Home, membership: &Membership, until_ms: u64) -> Res
 }
 
 async fn apply_alone(home: &Home, membership: &Membership, until_ms: u64) -> Result<Vec<String>, Failure> {
-    let Some(LastOutputs { directory, outputs }) = home.read_json(OUTPUTS)? else { return Ok(Vec::new()) };
+    let Some(LastOutputs { directory, mut outputs }) = home.read_json(OUTPUTS)? else {
+        return Ok(Vec::new());
+    };
     // The file names commands and paths, which another user must not choose for this one.
-    if !home.is_own() {
-        let what = "the change is stored, but no agent runs, and the home belongs to another user";
-        return Err(Failure::usage(what, "start the agent, or repeat the command as the owner of the home"));
+    let mut skips_files = false;
+    if home.is_own() {
+        std::env::set_current_dir(&directory).map_err(|error| Failure::file(&directory, &error))?;
+    } else {
+        skips_files = outputs.keep_only_nftables();
     }
-    std::env::set_current_dir(&directory).map_err(|error| Failure::file(&directory, &error))?;
+
     let set = dropping_damage(stored::read(home, membership)).unwrap_or_default();
     let addresses = membership.ticket.addresses();
     let outputs = Outputs::start(&outputs, home.path(), &addresses, &Registry::new()).await?;
     let applied = outputs.apply_once(&set.rules, &membership.path, until_ms, now_ms()).await;
+    if skips_files {
+        let what =
+            "the change has reached no --file, because no agent runs and the home belongs to another user";
+        return Err(Failure::usage(what, "start the agent to update its files; nftables needs no agent"));
+    }
+
     let failures: Vec<_> = applied.failures.iter().map(describe_failure).collect();
     let status = Status::read(home, membership.ticket.genesis);
     home.write_json(STATUS, &Status { paused_until_ms: until_ms, ..status })?;
@@ -151,13 +161,18 @@ fn status(home: &Home, membership: &Membership) -> Result<Report, Failure> {
         fields.push(("outputs", status.outputs.join(", ")));
     }
     if paused_until_ms != 0 {
-        fields.push(("paused until", utc_from_ms(paused_until_ms)));
+        let note =
+            if status.paused_until_ms == paused_until_ms { "" } else { ", but not yet in all outputs" };
+        fields.push(("paused until", format!("{}{note}", utc_from_ms(paused_until_ms))));
     }
     let switches = status.kill_switches.iter().filter(|(_, until_ms)| *until_ms > now_ms);
     let switches: Vec<_> =
         switches.map(|(scope, until_ms)| format!("for {scope} until {}", utc_from_ms(*until_ms))).collect();
     if !switches.is_empty() {
-        fields.push(("kill switch", format!("automatic rules are suspended {}", switches.join(", and "))));
+        fields.push((
+            "kill switch",
+            format!("automatic rules and deny lists are suspended {}", switches.join(", and ")),
+        ));
     }
     fields.extend(failures_field(status.failures));
     if is_running {

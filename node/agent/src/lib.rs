@@ -11,7 +11,7 @@
 //! | modules | content |
 //! |---|---|
 //! | `ticket`, `secret`, `membership`, `enrolment` | the ticket, the keys, and the way into the chain |
-//! | `follower`, `schedule` | the pure logic: rounds become rules, and changes become acknowledgements |
+//! | `follower` | the pure logic: rounds become rules |
 //! | `link`, `acknowledger` | the connections to the nodes |
 //! | [`effective`], [`outputs`] | the rules that win, and the kernel, files and lists that get them |
 //! | `home`, `stored`, `status` | the files |
@@ -32,7 +32,6 @@ mod membership;
 mod metrics;
 pub mod outputs;
 mod run;
-mod schedule;
 mod secret;
 mod status;
 mod stored;

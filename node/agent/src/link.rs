@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cybermesh_api::pb::agent_update::Part;
 use cybermesh_api::pb::{AgentStatus, Proven, SubtreeUpdate};
+use cybermesh_client::schedule::Periods;
 use cybermesh_client::{AgentStream, Backoff, Client, ClientError};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
@@ -23,18 +24,17 @@ use crate::follower::{Follower, RuleSet};
 use crate::home::Home;
 use crate::membership::Member;
 use crate::metrics::Metrics;
-use crate::schedule::Periods;
 use crate::ticket::TicketNode;
 
 /// A node gets 10 s to open the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node sends a round every 15 s, and gets 10 s more.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(25);
-/// A download of all rows gets a further second for each 64 KiB. The follower bounds the rows by the proven count,
+/// A download gets a further second for each 64 KiB. The follower bounds the rows by the proven count,
 /// and the size of each, so a small subtree gains little time.
 const DOWNLOAD_BYTES_PER_SECOND: u64 = 64 * 1024;
-/// A round takes at most 240 s with all its downloads. An honest node gives up after half that time.
-const ROUND_TIMEOUT_MAX: Duration = Duration::from_secs(240);
+/// A round takes at most 360 s with all its downloads. An honest node gives up a minute earlier.
+const ROUND_TIMEOUT_MAX: Duration = Duration::from_secs(360);
 /// A proof is old after 60 s. An idle chain makes a block every 10 s, and a failed leader costs 15 s.
 const PROOF_AGE_MAX_MS: u64 = 60_000;
 /// A proof may be dated 60 s ahead. A clock that is further behind would take old proofs for fresh ones.
@@ -232,11 +232,12 @@ impl Link {
 
     fn on_page(&mut self, visit: &mut Visit<'_>, page: SubtreeUpdate) -> Result<(), ClientError> {
         self.metrics.received_rows.inc_by(page.rows.len() as u64);
-        if page.full {
-            let bytes: usize = page.rows.iter().map(|row| row.encoded_len()).sum();
-            visit.deadline.downloaded_bytes += bytes as u64;
-        }
+        let is_full = page.full;
+        let bytes: usize = page.rows.iter().map(|row| row.encoded_len()).sum();
         let Some(set) = self.follower.add(page).map_err(|refusal| invalid(visit.node, refusal))? else {
+            if is_full || self.follower.is_downloading() {
+                visit.deadline.downloaded_bytes += bytes as u64;
+            }
             return Ok(());
         };
         visit.deadline = Deadline::start();
@@ -341,9 +342,9 @@ mod tests {
     }
 
     #[test]
-    fn download_extends_a_round_only_up_to_four_minutes() {
+    fn download_extends_a_round_only_up_to_six_minutes() {
         let began = Instant::now();
         let seconds = |downloaded_bytes| (Deadline { began, downloaded_bytes }.at() - began).as_secs();
-        assert_eq!([0, 640 * 1024, 1 << 30, u64::MAX].map(seconds), [25, 35, 240, 240]);
+        assert_eq!([0, 640 * 1024, 1 << 30, u64::MAX].map(seconds), [25, 35, 360, 360]);
     }
 }

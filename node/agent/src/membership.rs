@@ -15,6 +15,7 @@ use cybermesh_proto::message::{AgentEvent, Enrolment, agent_event, login_signing
 use cybermesh_proto::scope::is_agent_path;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_service::process::host_name;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, files};
 use prost::Message as _;
@@ -95,7 +96,8 @@ impl Member {
             info.peers = known.ticket.peers;
             (key, known.path, known.attributes, true)
         } else {
-            let name = name.map_or_else(host_name, |name| Ok(name.to_owned()))?;
+            let name = name.map_or_else(host_name, |name| Ok(name.to_owned()));
+            let name = name.map_err(|what| Failure::usage(what, "set --name"))?;
             let mut attributes = attributes.to_vec();
             attributes.sort();
             (key_of_new_agent(home)?, path_of(&info, &name), attributes, false)
@@ -142,12 +144,6 @@ pub(crate) fn read_ticket(path: &Path) -> Result<Ticket, Failure> {
 
 fn path_of(ticket: &TicketInfo, name: &str) -> String {
     format!("{}/{name}", ticket.scope)
-}
-
-fn host_name() -> Result<String, Failure> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    let unknown = |error| Failure::usage(format!("the host's name is unknown: {error}"), "set --name");
-    Ok(name.map_err(unknown)?.trim().to_owned())
 }
 
 fn read_key(home: &Home) -> Result<Option<SecretKey>, Failure> {

@@ -1,6 +1,6 @@
 //! The metrics of the agent's connection and acknowledgements. The outputs register their own.
 
-use prometheus::core::Collector;
+use cybermesh_service::metrics::added;
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
 /// The metrics of one agent. Clones share their values.
@@ -43,11 +43,6 @@ impl Metrics {
 
 fn opts(name: &str, help: &str) -> Opts {
     Opts::new(format!("cybermesh_agent_{name}"), help)
-}
-
-fn added<M: Collector + Clone + 'static>(registry: &Registry, metric: M) -> prometheus::Result<M> {
-    registry.register(Box::new(metric.clone()))?;
-    Ok(metric)
 }
 
 /// Sets a gauge to a count.

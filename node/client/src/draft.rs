@@ -211,7 +211,8 @@ fn payload(draft: &Draft) -> Result<(Vec<u8>, &'static str), Failure> {
     }
 }
 
-fn marking(word: &str) -> Result<Tlp, Failure> {
+/// Parses a TLP marking, such as `amber` or `TLP:AMBER+STRICT`.
+pub fn marking(word: &str) -> Result<Tlp, Failure> {
     let name = word.to_uppercase().replace([' ', '+', '-', ':'], "_");
     let name = format!("TLP_{}", name.strip_prefix("TLP_").unwrap_or(&name));
     let unknown = || {

@@ -1,7 +1,7 @@
 //! Gives events their sequence numbers.
 
 use cybermesh_proto::event::BareEvent;
-use cybermesh_proto::genesis::Role;
+use cybermesh_proto::event_type::is_unnumbered;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{ItemId, Kid, Refusal};
 use prost::Message as _;
@@ -21,9 +21,9 @@ impl Place {
     /// Returns the place that the type and the severity of an event give it.
     #[must_use]
     pub fn of(event: &Event) -> Self {
-        match (Role::of_event(&event.r#type), event.severity_id) {
-            (Role::Agent, _) => Self::Alone,
-            (_, 5 | 6) => Self::Last,
+        match event.severity_id {
+            _ if is_unnumbered(&event.r#type) => Self::Alone,
+            5 | 6 => Self::Last,
             _ => Self::Any,
         }
     }

@@ -47,6 +47,11 @@ impl<T: Send + 'static> Pipeline<T> {
         WINDOW_EVENTS_MAX.saturating_sub(in_flight).min(BATCH_EVENTS_MAX)
     }
 
+    /// Returns whether no batch is in flight.
+    pub fn is_idle(&self) -> bool {
+        self.batches.is_empty()
+    }
+
     /// Returns the time until which the next batch gathers events, or `None` if the batch leaves at once.
     pub fn gathers_until(&self) -> Option<Instant> {
         let until = self.last_sent + GATHER_MAX;

@@ -4,7 +4,7 @@ use cybermesh_model::rows::{ProducerId, Row, Stream, decode, keys};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 
-use crate::Client;
+use crate::{Client, ProvenRow};
 
 /// Decodes the value of a row.
 pub fn read_row<R: Row>(value: &[u8]) -> Result<R, Failure> {
@@ -16,10 +16,16 @@ pub fn read_row<R: Row>(value: &[u8]) -> Result<R, Failure> {
     })
 }
 
+impl ProvenRow {
+    /// Decodes the row, if it exists.
+    pub fn read<R: Row>(&self) -> Result<Option<R>, Failure> {
+        self.proof.value.as_ref().map(|value| read_row(value.as_slice())).transpose()
+    }
+}
+
 /// Returns the first usable sequence number above all used numbers of a stream.
 pub async fn next_seq(client: &mut Client, producer: ProducerId<'_>, stream: u32) -> Result<u64, Failure> {
     let row = client.row(keys::stream(producer, stream), 0).await?;
-    let Some(row) = row.proof.value else { return Ok(1) };
-    let stream: Stream = read_row(row.as_slice())?;
+    let Some(stream) = row.read::<Stream>()? else { return Ok(1) };
     Ok(stream.top.saturating_add(1).max(stream.low))
 }

@@ -5,13 +5,14 @@
 
 mod state;
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::process::blocking;
-use cybermesh_service::time::now_us;
+use cybermesh_service::time::{now_ms, now_us};
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
 
@@ -22,6 +23,8 @@ use crate::{Backoff, BundleSize, KeySigner, Place, UnsignedEvent};
 
 /// An attempt sends at most 2 MiB of events, so that a slow link can finish a batch of large events in parts.
 const ATTEMPT_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// A stream counts as over its quota for 15 s after a refusal, which outlasts the pause before the next attempt.
+const OVER_QUOTA_MS: u64 = 15_000;
 
 /// The final state of an event.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -72,18 +75,26 @@ pub struct Submitter {
     reader: Arc<StateReader>,
     /// The size that the newest state allows.
     bundle_size: Arc<Mutex<BundleSize>>,
+    /// The time at which a quota has last refused a bundle.
+    over_quota_at_ms: Arc<AtomicU64>,
 }
 
 impl Submitter {
     /// Creates the submitter of a stream. The submitter connects when it is first used, and begins at a random node.
     pub fn new(signer: Arc<KeySigner>, name: &str, stream: u32) -> Self {
         let reader = Arc::new(StateReader::new(&signer, stream));
-        Self { signer, name: name.to_owned(), reader, bundle_size: Arc::new(Mutex::new(BundleSize::MAX)) }
+        let bundle_size = Arc::new(Mutex::new(BundleSize::MAX));
+        Self { signer, name: name.to_owned(), reader, bundle_size, over_quota_at_ms: Arc::default() }
     }
 
     /// Returns the ID of the signing key.
     pub fn kid(&self) -> Kid {
         self.signer.kid()
+    }
+
+    /// Returns whether a quota has just refused events of the stream.
+    pub fn is_over_quota(&self) -> bool {
+        now_ms().abs_diff(self.over_quota_at_ms.load(Ordering::Relaxed)) < OVER_QUOTA_MS
     }
 
     /// Asks the nodes, without end, for the state of the stream.
@@ -153,6 +164,9 @@ impl Submitter {
         let (numbers, refusal) = match nodes.deliver(&bundle).await {
             Delivery::Used(numbers) => (numbers, None),
             Delivery::Refused(refusal) => {
+                if refusal.code == Code::QuotaExceeded {
+                    self.over_quota_at_ms.store(now_ms(), Ordering::Relaxed);
+                }
                 // The numbers are read after the terms, so an event that was decided before a change counts as decided.
                 on_refusal(events, &refusal, &self.state().await);
                 (nodes.numbers(&bundle).await, Some(refusal))

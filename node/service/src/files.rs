@@ -58,15 +58,17 @@ pub fn open_private(path: &Path) -> std::io::Result<fs::File> {
 }
 
 /// Opens a file with `options`, and fails if the path is a symbolic link: a link in another user's folder must not
-/// make root write elsewhere.
+/// make root write elsewhere. A named pipe does not block the caller.
 pub fn open_no_link(path: &Path, options: &mut fs::OpenOptions) -> std::io::Result<fs::File> {
-    options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(path).map_err(|error| {
-        if path.is_symlink() {
-            std::io::Error::other("the file is a symbolic link; remove it")
-        } else {
-            error
-        }
-    })
+    options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed()).open(path).map_err(
+        |error| {
+            if path.is_symlink() {
+                std::io::Error::other("the file is a symbolic link; remove it")
+            } else {
+                error
+            }
+        },
+    )
 }
 
 /// Opens a file to read and append, like [`open_no_link`]. A missing file is created like [`open_private`].

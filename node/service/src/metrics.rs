@@ -9,6 +9,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
+use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
 use tokio::net::TcpListener;
@@ -40,11 +41,16 @@ pub async fn serve_alone(listener: TcpListener, registry: Registry) {
     serve(listener, router, |_| true).await;
 }
 
+/// Registers a metric, and returns it.
+pub fn added<M: Collector + Clone + 'static>(registry: &Registry, metric: M) -> prometheus::Result<M> {
+    registry.register(Box::new(metric.clone()))?;
+    Ok(metric)
+}
+
 /// Registers the gauge that `cybermesh health --metrics` reads.
 pub fn readiness(registry: &Registry, service: &str) -> Result<IntGauge, Failure> {
     let gauge = IntGauge::new(format!("cybermesh_{service}_ready"), "1 while events can pass");
-    let gauge = gauge.and_then(|gauge| registry.register(Box::new(gauge.clone())).map(|()| gauge));
-    gauge.map_err(|error| {
+    gauge.and_then(|gauge| added(registry, gauge)).map_err(|error| {
         Failure::usage(format!("cannot register the metrics: {error}"), "report this as a bug")
     })
 }

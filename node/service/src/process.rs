@@ -17,6 +17,12 @@ pub const VERSION: &str = if cfg!(debug_assertions) {
     env!("CARGO_PKG_VERSION")
 };
 
+/// Returns the name of this machine.
+pub fn host_name() -> Result<String, String> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    Ok(name.map_err(|error| format!("the host's name is unknown: {error}"))?.trim().to_owned())
+}
+
 /// Returns the number of threads of a runtime. On two cores, a second thread mostly wakes up in vain, and takes the
 /// core that the engine needs.
 pub fn runtime_threads() -> usize {

@@ -5,6 +5,7 @@ use clap::builder::ArgPredicate;
 use cybermesh_answers::plural;
 use cybermesh_api::pb;
 use cybermesh_model::rows::Held;
+use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
@@ -49,8 +50,12 @@ pub(super) fn run(arguments: &Approve) -> Result<Answer, Failure> {
     block_on(async {
         let mut sender = operator.connect().await?;
         let payload = scope.payload("approved", &sender);
-        let subject = target.persons.subject(subject, Some(&payload.scope), None)?;
+        let mut subject = target.persons.subject(subject, Some(&payload.scope), None)?;
         let mut found = sender.pending_rules(&subject, &payload.scope).await?.pending_rules;
+        if found.is_empty() {
+            subject = subject.of_attacker();
+            found = sender.pending_rules(&subject, &payload.scope).await?.pending_rules;
+        }
         found.retain(|pending| {
             id.as_ref().is_none_or(|id| *id == pending::short_id(pending) || *id == pending.id)
         });
@@ -70,7 +75,8 @@ pub(super) fn run(arguments: &Approve) -> Result<Answer, Failure> {
             ));
         }
         let done = format!("approved: {}", pending::effect(pending));
-        let answer = sender.request(None, &subject, &approval(pending, &payload)?, done).await?;
+        let event = rule_event(None, &subject, &approval(pending, &payload)?)?;
+        let answer = sender.request(event, &subject, &payload.scope, done).await?;
         Ok(pending::with_table(answer, &found))
     })
 }
@@ -130,7 +136,10 @@ async fn approve_held_back(arguments: &Approve, policy: &str) -> Result<Answer, 
             &approval(pending, &payload)?,
         )?);
     }
-    let outcomes = sender.decide_all(&events).await?;
+    let mut outcomes = vec![Code::EventSeqUsed; events.len()];
+    for (outcome, id) in outcomes.iter_mut().zip(sender.decide_all(&events).await?) {
+        *outcome = sender.outcome_at_own_node(id).await?;
+    }
     let approved = outcomes.iter().filter(|code| code.is_applied()).count();
     let answer = answer.with_headline(format!("approved {approved} of {count} of the policy {policy}"));
     Ok(match outcomes.iter().find(|code| !code.is_applied()) {

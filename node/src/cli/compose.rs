@@ -130,7 +130,7 @@ fn write_host(folder: &Path, cluster: &Cluster) -> Result<Action, Failure> {
         copy_file(&folder.join(name), &host.join(name))?;
     }
     let nodes: Vec<_> = published().map(|node| endpoint(&node)).collect();
-    let (_, issue) = first_ticket(&host, &cluster.genesis, &nodes, Some(read_token(&host.join(AUTHORITY))?))?;
+    let issue = first_ticket(&host, &cluster.genesis, &nodes, Some(read_token(&host.join(AUTHORITY))?))?;
     let brokers = vec![PUBLISHED_BROKER.to_owned()];
     write_client_folder(&host, &Endpoints { nodes, brokers, ..read_endpoints(folder)? }, &cluster.genesis)?;
     Ok(issue)

@@ -10,6 +10,7 @@ use cybermesh_answers::json::names::{coveragestate, reachability};
 use cybermesh_answers::pb::{self, CoverageState};
 use cybermesh_client::Client;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::reader::is_pseudonym;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::duration_ms;
 use cybermesh_service::{Exit, Failure};
@@ -18,6 +19,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::agent_rows::{failure_label, joined};
 use super::nodes::{NodeArgs, with_proof};
 use super::output::{Answer, plural, shown};
+use super::person::UNENFORCED;
 use super::rule_rows::{self, Target, about, parse_scope};
 
 /// `--wait` reads all rules and agents again every 250 ms.
@@ -105,7 +107,7 @@ fn report(list: &pb::AgentList, scope: Option<&str>) -> (Answer, bool) {
     let enforcing = states.remove("enforcing").unwrap_or(0);
     let others = String::from_iter(states.iter().map(|(state, count)| format!("; {count} {state}")));
 
-    let lines = Vec::from_iter(covered(list).map(|(agent, coverage)| line(agent, coverage, &kind)));
+    let lines = Vec::from_iter(covered(list).map(|(agent, coverage)| line(agent, coverage, &kind, &value)));
     let answer = if lines.is_empty() {
         Answer::new(format!("no rule about {kind} {value} binds an agent"))
             .field("do", "`cybermesh rule explain` shows the rules, and `cybermesh agent list` the agents")
@@ -120,7 +122,7 @@ fn report(list: &pb::AgentList, scope: Option<&str>) -> (Answer, bool) {
     (with_proof(answer, list.as_of.as_ref(), scope).of(list), bound > 0 && enforcing == bound)
 }
 
-fn line(agent: &pb::Agent, coverage: &pb::Coverage, kind: &str) -> Vec<String> {
+fn line(agent: &pb::Agent, coverage: &pb::Coverage, kind: &str, value: &str) -> Vec<String> {
     let rule = shown(coverage.rule.as_ref().map(rule_rows::summary));
     let last = agent.last.as_ref();
     let cause = match coverage.state() {
@@ -130,6 +132,7 @@ fn line(agent: &pb::Agent, coverage: &pb::Coverage, kind: &str) -> Vec<String> {
         CoverageState::Uncertain => {
             format!("the agent has named only some of {} failures", last.map_or(0, |last| last.failed))
         }
+        CoverageState::NoOutput if is_pseudonym(value) => UNENFORCED.into(),
         CoverageState::NoOutput => format!("no output takes the kind {kind}"),
         CoverageState::Paused => format!("the host has paused until {}", shown(coverage.at)),
         CoverageState::Silent => format!("the agent is {}", reachability::of(agent.reachability)),

@@ -94,7 +94,7 @@ async fn record(
         rows.push(vec![pseudonym.clone(), proven.verified.item.to_string()]);
     }
     let answer = Answer::new(format!("{} erased", plural(rows.len(), "person")))
-        .field("not covered", "addresses, decrypted copies, and backups of the store")
+        .field("not covered", "addresses, names in free text such as Wazuh's full_log, decrypted copies, and backups of the store")
         .table("erasures", &["pseudonym", "event"], rows);
     let Ok(list) =
         session.client.ask_all(pb::ListRulesRequest { tenant: tenant.into(), ..Default::default() }).await

@@ -81,6 +81,17 @@ pub(super) fn open_all(files: &[PathBuf], protection: &KeyProtection) -> Result<
     files.iter().map(|file| open_keys(file, passphrase)).collect()
 }
 
+/// Returns whether a node's home still has changes that the chain has not applied.
+pub(super) fn are_undecided(home: &Path) -> bool {
+    std::fs::read_dir(home.join(FIRST_CHANGES)).is_ok_and(|mut files| files.next().is_some())
+}
+
+/// Returns the file of a change that the node has marked as failed.
+pub(super) fn failed_change(home: &Path) -> Option<PathBuf> {
+    let mut files = std::fs::read_dir(home.join(FIRST_CHANGES)).ok()?.flatten().map(|entry| entry.path());
+    files.find(|file| file.extension().is_some_and(|extension| extension == "failed"))
+}
+
 /// Signs the changes, and leaves them in the home of the first node.
 pub(super) fn write(
     cluster: &Cluster,

@@ -58,9 +58,9 @@ pub(super) fn run(arguments: &Health) -> Result<Answer, Failure> {
     if body["state"] != "ready" {
         return Ok(answer.field("because", text("reason")).with_exit(Exit::Unhealthy));
     }
-    if std::fs::read_dir(home.join(FIRST_CHANGES)).is_ok_and(|mut files| files.next().is_some()) {
+    if super::first_changes::are_undecided(home) {
         return Ok(answer
-            .field("but", format!("the changes in {FIRST_CHANGES}/ are not decided yet"))
+            .field("but", format!("the changes in {FIRST_CHANGES}/ are not decided yet, or have failed"))
             .with_exit(Exit::Unhealthy));
     }
     Ok(answer)

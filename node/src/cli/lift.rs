@@ -17,7 +17,6 @@ use cybermesh_service::{Exit, Failure};
 use super::operator::{PRIORITY_DEFAULT, ScopeArg, VerdictArg, check_verdict_scope, describe};
 use super::operator_session::{Operator, OperatorSession, rule_event};
 use super::output::Answer;
-use super::rows::read;
 use super::rule_rows::{Target, describe_rule, scope_label, strongest};
 use super::{outcome, pending};
 
@@ -59,26 +58,41 @@ pub(super) fn run(arguments: &Lift) -> Result<Answer, Failure> {
         let mut payload =
             arguments.scope.payload(arguments.reason.as_deref().unwrap_or("false positive"), &sender);
         let keep = arguments.allow.map(Duration::from_millis);
-        let subject = arguments.target.persons.subject(subject, Some(&payload.scope), keep)?;
+        let named = arguments.target.persons.subject(subject, Some(&payload.scope), keep)?;
         if arguments.false_positive {
-            return false_positive(&mut sender, &subject, &payload, arguments.allow).await;
+            return false_positive(&mut sender, &named, &payload, arguments.allow).await;
         }
 
-        let action = match arguments.action {
-            Some(ActionArg::Deny) => RuleAction::Deny,
-            Some(ActionArg::Allow) => RuleAction::Allow,
-            Some(ActionArg::Quarantine) => RuleAction::Quarantine,
-            None => only_action(&mut sender, &subject, &payload.scope).await?,
-        };
+        let chosen = arguments.action.map(|action| match action {
+            ActionArg::Deny => RuleAction::Deny,
+            ActionArg::Allow => RuleAction::Allow,
+            ActionArg::Quarantine => RuleAction::Quarantine,
+        });
+        let (subject, action) = find_target(&mut sender, &named, &payload.scope, chosen).await?;
         payload.action = u8::from(action).into();
         let done = format!("rule lifted: {}", describe(action, &subject, &payload.scope));
-        let remaining = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
-            rule.subject != subject || rule.scope.as_str() != payload.scope || rule.action != action
+        let remaining = strongest(&mut sender.client, &named, &payload.scope, |rule| {
+            let is_target = rule.subject == subject && rule.scope.as_str() == payload.scope;
+            !is_target || rule.action != action || rule.list.is_some()
         })
         .await;
-        let answer = sender.request(None, &subject, &payload, done).await?;
-        Ok(answer.optional("still in force", remaining.map(|rule| describe_rule(&(&rule).into()))))
+        let answer =
+            sender.request(rule_event(None, &subject, &payload)?, &subject, &payload.scope, done).await?;
+        let Some(rule) = remaining else { return Ok(answer) };
+        Ok(answer
+            .field("still in force", describe_rule(&(&rule).into()))
+            .optional("advice", list_advice(&rule)))
     })
+}
+
+/// Says how to undo a rule, if it is the entry of a list.
+fn list_advice(rule: &RuleRow) -> Option<String> {
+    let opposite = if rule.action.blocks() { "allow" } else { "deny" };
+    Some(format!(
+        "list {} has {}, and a lift changes no list; use `cybermesh rule {opposite}`, or sync a file without that entry",
+        rule.list.as_ref()?,
+        rule.subject.value
+    ))
 }
 
 /// Allows the subject, refutes the cited events, and lifts what no verdict ends. Each step waits for the one before: the
@@ -93,8 +107,8 @@ async fn false_positive(
     check_verdict_scope(sender, scope)?;
     let mut steps = steps_for(sender, named, payload).await?;
     let mut subject = named.clone();
-    // Presets block an IPv6 address by its /64.
-    if let (Some(_), Some(network)) = (named.net(), Subject::parse("cidr", &format!("{}/64", named.value))) {
+    let network = named.of_attacker();
+    if network != *named {
         let of_network = steps_for(sender, &network, payload).await?;
         if !of_network.is_empty() {
             subject = network;
@@ -137,7 +151,7 @@ async fn false_positive(
         rows.push(vec![step, result]);
         last = Some(proven);
     }
-    let last = last.ok_or_else(|| no_rule(named, scope))?;
+    let Some(last) = last else { return Err(no_rule(sender, named, scope).await) };
     let now = sender.summary_after(&last, named, scope).await;
     Ok(answer.optional("now", now).table("steps", &["step", "result"], rows))
 }
@@ -160,8 +174,8 @@ async fn steps_for(
     }
     // With these entries left, the next event would block the subject again by its score.
     let row = sender.client.row(keys::score(&payload.scope, subject), 0).await?;
-    if let (Some(value), false) = (row.proof.value, blocks.is_empty()) {
-        findings.extend(read::<SubjectRow>(value.as_slice())?.entries.iter().map(|entry| entry.event));
+    if let (Some(score), false) = (row.read::<SubjectRow>()?, blocks.is_empty()) {
+        findings.extend(score.entries.iter().map(|entry| entry.event));
     }
 
     let mut steps = Vec::new();
@@ -178,25 +192,25 @@ async fn steps_for(
     Ok(steps)
 }
 
-/// Returns the rules and pending rules for exactly this subject and scope.
+/// Returns what a lift of exactly this subject and scope can end: rules, pending rules and the offer.
 async fn rules_of(
     sender: &mut OperatorSession,
     subject: &Subject,
     scope: &str,
 ) -> Result<Vec<pb::Rule>, Failure> {
-    let mut found = Vec::new();
+    let offer = sender.offer(subject, scope).await?;
+    let mut found = Vec::from_iter(offer.map(|offer| pb::Rule::from(&offer.rule)));
     for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
-        for origin in Origin::ALL {
+        for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
             let row = sender.client.row(keys::rule(subject, scope, origin, action.into()), 0).await?;
-            if let Some(value) = row.proof.value {
-                found.push((&read::<RuleRow>(value.as_slice())?).into());
-            }
+            found.extend(row.read::<RuleRow>()?.as_ref().map(pb::Rule::from));
         }
     }
     match sender.pending_rules(subject, scope).await {
         Err(failure) if failure.exit == Exit::Access => {}
         list => found.extend(list?.pending_rules.iter().map(pending::rule)),
     }
+    found.retain(|rule| rule.list.is_none());
     Ok(found)
 }
 
@@ -205,25 +219,38 @@ fn actions(rules: &[pb::Rule]) -> Vec<RuleAction> {
     all.filter(|action| rules.iter().any(|rule| rule.action == *action as i32)).collect()
 }
 
-/// Returns the action of the subject's rules and pending rules. The function fails unless they have exactly one.
-async fn only_action(
+/// Returns the subject and the action to lift. An IPv6 address without such a rule stands for its /64.
+async fn find_target(
     sender: &mut OperatorSession,
-    subject: &Subject,
+    named: &Subject,
     scope: &str,
-) -> Result<RuleAction, Failure> {
-    match actions(&rules_of(sender, subject, scope).await?).as_slice() {
-        [action] => Ok(*action),
-        [] => Err(no_rule(subject, scope)),
-        several => {
-            let actions: Vec<_> = several.iter().map(|action| action.name()).collect();
-            let what = format!("{} has several rules: {}", subject.value, actions.join(", "));
-            Err(Failure::usage(what, "choose one with --action"))
+    chosen: Option<RuleAction>,
+) -> Result<(Subject, RuleAction), Failure> {
+    let mut subjects = vec![named.clone(), named.of_attacker()];
+    subjects.dedup();
+    for subject in subjects {
+        let mut found = actions(&rules_of(sender, &subject, scope).await?);
+        found.retain(|action| chosen.is_none_or(|chosen| chosen == *action));
+        match found.as_slice() {
+            [] => {}
+            [action] => return Ok((subject, *action)),
+            several => {
+                let actions: Vec<_> = several.iter().map(|action| action.name()).collect();
+                let what = format!("{} has several rules: {}", subject.value, actions.join(", "));
+                return Err(Failure::usage(what, "choose one with --action"));
+            }
         }
     }
+    // The client may lack the right to read a pending rule or an offer.
+    let Some(action) = chosen else { return Err(no_rule(sender, named, scope).await) };
+    Ok((named.clone(), action))
 }
 
-fn no_rule(subject: &Subject, scope: &str) -> Failure {
-    Failure::not_found(format!("{} has no rule for {}", subject.value, scope_label(scope))).with_remedy(
-        "`cybermesh rule explain` shows the rules that cover it; name a rule's prefix instead, or its scope with --scope",
-    )
+async fn no_rule(sender: &mut OperatorSession, subject: &Subject, scope: &str) -> Failure {
+    let winner = strongest(&mut sender.client, subject, scope, |_| true).await;
+    let remedy = winner.as_ref().and_then(list_advice).unwrap_or_else(|| {
+        "`cybermesh rule explain` shows the rules that cover it; name a rule's prefix instead, or its scope with --scope".into()
+    });
+    let what = format!("{} has no rule for {} that a lift ends", subject.value, scope_label(scope));
+    Failure::not_found(what).with_remedy(remedy)
 }

@@ -19,6 +19,7 @@ mod coverage;
 mod debug;
 mod decrypt;
 mod demo_data;
+mod dev_folder;
 mod dlq;
 mod doctor;
 mod erase;
@@ -55,6 +56,7 @@ mod search;
 mod sign_lines;
 mod snapshot;
 mod state;
+mod sync;
 mod table;
 mod verify;
 

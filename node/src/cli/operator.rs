@@ -4,14 +4,17 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use cybermesh_client::Client;
+use cybermesh_client::{Client, marking};
 use cybermesh_model::policy::DAY_MS;
+use cybermesh_model::protected::is_wider;
 use cybermesh_model::rows::{RuleAction, RuleRow};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::overrides;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event_type::FINDING_URN;
-use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Tlp};
+use cybermesh_proto::reader::is_pseudonym;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, ItemId};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
@@ -20,6 +23,7 @@ use cybermesh_service::time::format_duration;
 use super::operator_session::{Operator, OperatorSession, report, rule_event};
 use super::outcome;
 use super::output::Answer;
+use super::person::UNENFORCED;
 use super::rule_rows::{
     Target, binds_no_agent, describe_rule, parse_scope, scope_label, strongest, wider_switch,
 };
@@ -45,6 +49,12 @@ pub(super) struct Create {
     /// 100 by default.
     #[arg(long, default_value_t = PRIORITY_DEFAULT, value_parser = clap::value_parser!(u32).range(..=i64::from(PRIORITY_MAX)))]
     priority: u32,
+    /// The TLP marking: clear, green, amber, amber_strict or red. A deny above green makes no offer to partners.
+    #[arg(long)]
+    tlp: Option<String>,
+    /// Block a subject that overlaps never_block, or a prefix wider than /16 (IPv6: /48).
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     operator: Operator,
 }
@@ -100,7 +110,8 @@ pub(super) enum VerdictArg {
 
 /// Runs `cybermesh rule deny|allow|quarantine`.
 pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, Failure> {
-    let Create { target, reason, scope, ttl, priority, operator } = arguments;
+    let Create { target, reason, scope, ttl, priority, tlp, yes, operator } = arguments;
+    let tlp = tlp.as_deref().map_or(Ok(Tlp::Unspecified), marking)?;
     let subject = target.read()?;
     block_on(async {
         let mut sender = operator.connect().await?;
@@ -109,6 +120,10 @@ pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, F
         // A pending rule may wait a day for its approval.
         let keep = Duration::from_millis(ttl.saturating_add(DAY_MS));
         let subject = target.persons.subject(subject, Some(&payload.scope), Some(keep))?;
+        if action.blocks() && !*yes {
+            refuse_risky_block(&mut sender.client, &subject, &payload.scope).await?;
+        }
+
         let created =
             format!("{}, expires in {}", describe(action, &subject, &payload.scope), format_duration(*ttl));
         let stronger = strongest(&mut sender.client, &subject, &payload.scope, |rule| {
@@ -120,13 +135,30 @@ pub(super) fn create(arguments: &Create, action: RuleAction) -> Result<Answer, F
             Some(rule) => format!("warning: rule created, but overridden; {}", way_to_win(rule, action)),
         };
         let warning = scope.warning(&mut sender.client).await;
-        let mut answer = sender.request(Some(action), &subject, &payload, done).await?;
+        let event = Event { tlp: tlp.into(), ..rule_event(Some(action), &subject, &payload)? };
+        let mut answer = sender.request(event, &subject, &payload.scope, done).await?;
         if let Some(warning) = warning {
             answer = answer.field("warning", warning);
+        }
+        if action.blocks() && is_pseudonym(subject.value.as_str()) {
+            answer = answer.field("unenforced", UNENFORCED);
         }
         let Some(rule) = stronger else { return Ok(answer) };
         Ok(answer.field("your rule", created).field("overridden by", describe_rule(&(&rule).into())))
     })
+}
+
+/// Refuses a block that may lock out the operator's own users.
+async fn refuse_risky_block(client: &mut Client, subject: &Subject, scope: &str) -> Result<(), Failure> {
+    let policies = client.read(|state| state.in_force(tenant_of(scope))).await?;
+    let is_spared = policies.spares(subject);
+    // The chain refuses a protected subject, with or without --yes.
+    if policies.protects(subject) || !(is_spared || is_wider(subject, 16, 48)) {
+        return Ok(());
+    }
+    let risk = if is_spared { "overlaps a policy's never_block" } else { "is wider than /16 (IPv6: /48)" };
+    let what = format!("no rule was made, because {} {risk}", subject.value);
+    Err(Failure::usage(what, "to block it all the same, repeat the command with --yes"))
 }
 
 /// Says how a rule with this action wins against a stronger rule.
@@ -144,7 +176,7 @@ pub(super) fn suspend(Suspend { ttl, switch }: &Suspend) -> Result<Answer, Failu
         sender.check_ttl("--ttl", *ttl).await?;
         let payload = RuleRequest { ttl_ms: *ttl, ..switch.scope.payload(&switch.reason, &sender) };
         let done = format!(
-            "automatic rules are suspended for {}, for {}",
+            "automatic rules and deny lists are suspended for {}, for {}",
             scope_label(&payload.scope),
             format_duration(*ttl)
         );

@@ -10,22 +10,25 @@ use cybermesh_answers::{ms, pb};
 use cybermesh_client::{Backoff, Client, Cluster, ProvenItem, next_seq};
 use cybermesh_keys::Signer as _;
 use cybermesh_model::policy::DAY_MS;
-use cybermesh_model::rows::{Marks, ProducerId, RuleAction, Stream, keys};
+use cybermesh_model::rows::{Marks, Offer, ProducerId, RuleAction, Stream, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::Bundle;
-use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
-use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
+use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, SourceReport};
+use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request, source_event};
+use cybermesh_proto::scope::is_tenant;
 use cybermesh_proto::{Code, ItemId};
 use cybermesh_server::home::OPERATOR_KEY;
 use cybermesh_service::Failure;
 use cybermesh_service::time::{format_duration, now_ms};
+use futures::StreamExt as _;
 use prost::Message as _;
 
 use super::nodes::NodeArgs;
 use super::output::Answer;
 use super::passphrase::PassphraseFile;
-use super::rows::{parameters, read, registered};
+use super::rows::{parameters, registered};
 use super::rule_rows::{HINT_TIMEOUT, about};
 use super::{outcome, pending};
 use crate::produce::{OPERATOR_STREAM, Producer};
@@ -35,8 +38,10 @@ use crate::produce::{OPERATOR_STREAM, Producer};
 const ATTEMPTS_MAX: u32 = 8;
 /// A node gets 10 s to certify an outcome that another node has proven.
 const LAG_MS: u32 = 10_000;
-/// A bundle has 64 commands, which stay below its size limit.
-const BUNDLE_COMMANDS: usize = 64;
+/// 4 bundles in flight keep the nodes busy. With more, a slow cluster would get each bundle through several nodes.
+const BUNDLES_IN_FLIGHT: usize = 4;
+/// A log gets a line of progress for each 4,096 commands.
+const PROGRESS_COMMANDS: usize = 4096;
 
 #[derive(Args)]
 pub(super) struct Operator {
@@ -84,6 +89,11 @@ pub(super) struct OperatorSession {
 }
 
 impl OperatorSession {
+    /// Returns the date for a new command.
+    pub(super) fn now_ms(&self) -> u64 {
+        now_ms().max(self.chain_ms)
+    }
+
     /// Refuses a lifetime that the chain would refuse.
     pub(super) async fn check_ttl(&mut self, option: &str, ttl_ms: u64) -> Result<(), Failure> {
         let ttl_max = parameters(&mut self.client, 0).await?.1.requested_ttl_max_ms;
@@ -111,21 +121,41 @@ impl OperatorSession {
         Ok(found)
     }
 
-    /// Sends the request that [`rule_event`] builds. The answer begins with `done` only if the request needs no approval.
+    /// Returns the offer of a subject to the partners of a tenant, if the client may read it.
+    pub(super) async fn offer(&mut self, subject: &Subject, scope: &str) -> Result<Option<Offer>, Failure> {
+        if !is_tenant(scope) {
+            return Ok(None);
+        }
+        match self.client.row(keys::offer(scope, subject), 0).await {
+            Err(error) if error.is_denial() => Ok(None),
+            row => row?.read(),
+        }
+    }
+
+    /// Names the partners that have an offer of the subject after a command. The text is only a hint.
+    async fn receivers_after(&mut self, command: ItemId, subject: &Subject, scope: &str) -> Option<String> {
+        self.outcome_at_own_node(command).await.ok()?;
+        let offer = self.offer(subject, scope).await.ok()??;
+        Some(Vec::from_iter(offer.receivers.iter().map(ToString::to_string)).join(", "))
+    }
+
+    /// Sends a request from [`rule_event`]. The answer begins with `done` only if the request needs no approval.
     pub(super) async fn request(
         &mut self,
-        action: Option<RuleAction>,
+        event: Event,
         subject: &Subject,
-        payload: &RuleRequest,
+        scope: &str,
         done: String,
     ) -> Result<Answer, Failure> {
         let has_approvals = parameters(&mut self.client, 0).await?.1.approvals > 1;
-        let proven = self.decide(rule_event(action, subject, payload)?).await?;
-        let answer = report(&proven, done);
+        let proven = self.decide(event).await?;
+        let receivers = self.receivers_after(proven.verified.item, subject, scope);
+        let receivers = tokio::time::timeout(HINT_TIMEOUT, receivers).await.unwrap_or_default();
+        let answer = report(&proven, done).optional("offered to", receivers);
         if !has_approvals || !is_applied(&proven) {
             return Ok(answer);
         }
-        Ok(match self.proposed_by(&proven, subject, &payload.scope).await {
+        Ok(match self.proposed_by(&proven, subject, scope).await {
             Ok(None) => answer,
             Ok(Some(pending)) => answer
                 .with_headline(format!("pending, not in force: {}", pending::effect(&pending)))
@@ -164,9 +194,24 @@ impl OperatorSession {
         Ok(report(&self.decide(event).await?, done))
     }
 
+    /// Sends the last report of a source of the key's owner.
+    pub(super) async fn retire(mut self, source: &str) -> Result<Answer, Failure> {
+        let chain = self.cluster.chain.0.as_bytes().to_vec();
+        let last = SourceReport { chain, retired: true, ..SourceReport::default() };
+        let Producer { network, tenant, keys, .. } = &self.producer;
+        let event = source_event(network, tenant, keys.key_list().kid(), source, now_ms(), &last);
+        self.producer.seq = event.seq;
+        let bytes = self.producer.sign(event)?;
+        let sent = outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await?;
+        if sent.proven.verified.outcome != Code::AgentApplied {
+            return Ok(outcome::describe(&sent.proven));
+        }
+        Ok(Answer::new(format!("the source {source} is forgotten")))
+    }
+
     /// Sends an event until it has an outcome.
     pub(super) async fn decide(&mut self, event: Event) -> Result<ProvenItem, Failure> {
-        let event = Event { stream: OPERATOR_STREAM, created_at_ms: now_ms().max(self.chain_ms), ..event };
+        let event = Event { stream: OPERATOR_STREAM, created_at_ms: self.now_ms(), ..event };
         let mut attempts = 1;
         loop {
             let seq = self.producer.seq;
@@ -187,11 +232,15 @@ impl OperatorSession {
             }
 
             attempts += 1;
-            let producer =
-                ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.key_list().kid() };
-            let next = next_seq(&mut self.client, producer, OPERATOR_STREAM).await?;
-            self.producer.seq = self.producer.seq.max(next);
+            self.skip_used_numbers().await?;
         }
+    }
+
+    async fn skip_used_numbers(&mut self) -> Result<(), Failure> {
+        let producer = ProducerId { tenant: &self.producer.tenant, kid: self.producer.keys.key_list().kid() };
+        let next = next_seq(&mut self.client, producer, OPERATOR_STREAM).await?;
+        self.producer.seq = self.producer.seq.max(next);
+        Ok(())
     }
 
     /// Returns whether proven rows show that another event has used this number.
@@ -201,12 +250,12 @@ impl OperatorSession {
         let until = Instant::now() + Duration::from_millis(LAG_MS.into());
         let mut backoff = Backoff::default();
         while Instant::now() < until {
-            let stream = self.client.row(keys::stream(producer, OPERATOR_STREAM), 0).await?.proof.value;
-            let marks = match stream.map(|value| read::<Stream>(value.as_slice())).transpose()? {
+            let stream = self.client.row(keys::stream(producer, OPERATOR_STREAM), 0).await?;
+            let marks = match stream.read::<Stream>()? {
                 Some(stream) if Marks::place(stream.top).0 == group => stream.newest,
                 _ => {
                     let row = self.client.row(keys::marks(producer, OPERATOR_STREAM, group), 0).await?;
-                    row.proof.value.map_or(Ok(Marks::default()), |value| read(value.as_slice()))?
+                    row.read::<Marks>()?.unwrap_or_default()
                 }
             };
             match marks.users.get(offset) {
@@ -217,27 +266,50 @@ impl OperatorSession {
         Ok(false)
     }
 
-    /// Sends many commands in bundles, and returns their proven outcomes. The function signs no command twice.
-    pub(super) async fn decide_all(&mut self, events: &[Event]) -> Result<Vec<Code>, Failure> {
-        let mut outcomes = Vec::new();
-        for bundle in events.chunks(BUNDLE_COMMANDS) {
-            let created_at_ms = now_ms().max(self.chain_ms);
+    /// Sends many commands in any order, and returns their ids when the session's node has all outcomes. The function signs
+    /// no command twice, so it omits a bundle that the nodes refuse for its used numbers.
+    pub(super) async fn decide_all(&mut self, events: &[Event]) -> Result<Vec<ItemId>, Failure> {
+        self.skip_used_numbers().await?;
+        let cluster = &self.cluster.clone();
+        let within_s = self.within_s;
+        // A bundle is dated when its turn comes, because commands expire.
+        let deliveries = events.chunks(BUNDLE_EVENTS_MAX).map(|bundle| {
+            let created_at_ms = self.now_ms();
             let dated =
                 bundle.iter().map(|event| Event { stream: OPERATOR_STREAM, created_at_ms, ..event.clone() });
-            let bytes = self.producer.sign_bundle(dated)?;
-            let ids = ids_of(&bytes)?;
-            outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await?;
-            for id in ids {
-                outcomes.push(self.outcome_at_own_node(id).await?);
+            let signed = self.producer.sign_bundle(dated);
+            async move {
+                let bytes = signed?;
+                let ids = ids_of(&bytes)?;
+                let sent = outcome::deliver(cluster, ItemKind::Event, bytes, within_s).await?;
+                Ok::<_, Failure>((ids, sent.proven.verified))
             }
-            if events.len() > BUNDLE_COMMANDS && std::io::stderr().is_terminal() {
-                eprintln!("{} of {} commands are decided", outcomes.len(), events.len());
+        });
+
+        let mut deliveries = futures::stream::iter(deliveries).buffer_unordered(BUNDLES_IN_FLIGHT);
+        let mut decided: Vec<ItemId> = Vec::new();
+        let mut newest = None;
+        while let Some(delivery) = deliveries.next().await {
+            let (ids, receipt) = match delivery {
+                Err(failure) if failure.refusal_code() == Some(Code::EventSeqUsed) => continue,
+                delivery => delivery?,
+            };
+            decided.extend(ids);
+            newest = newest.max(Some((receipt.height, receipt.item)));
+            if let Some(end) = progress_end(decided.len(), events.len(), std::io::stderr().is_terminal()) {
+                eprint!("{} of {} commands are decided{end}", decided.len(), events.len());
             }
         }
-        Ok(outcomes)
+        drop(deliveries);
+
+        if let Some((_, id)) = newest {
+            self.outcome_at_own_node(id).await?;
+        }
+        Ok(decided)
     }
 
-    async fn outcome_at_own_node(&mut self, id: ItemId) -> Result<Code, Failure> {
+    /// Waits for the proven outcome of a decided command.
+    pub(super) async fn outcome_at_own_node(&mut self, id: ItemId) -> Result<Code, Failure> {
         Ok(self.client.item(id, LAG_MS).await?.ok_or_else(lags)?.verified.outcome)
     }
 
@@ -258,6 +330,13 @@ impl OperatorSession {
     }
 }
 
+/// Returns the last character of the line of progress, if a line is due after this bundle.
+fn progress_end(decided: usize, total: usize, is_terminal: bool) -> Option<char> {
+    let is_due =
+        total > BUNDLE_EVENTS_MAX && (is_terminal || decided % PROGRESS_COMMANDS < BUNDLE_EVENTS_MAX);
+    is_due.then_some(if is_terminal && decided < total { '\r' } else { '\n' })
+}
+
 fn lags() -> Failure {
     Failure::not_found("the node has not reached the request's height")
 }
@@ -275,6 +354,8 @@ pub(super) fn rule_event(
     request: &RuleRequest,
 ) -> Result<Event, Failure> {
     let event_type = match action {
+        Some(RuleAction::Deny) if !request.list.is_empty() => "Rule.DenyList.v1",
+        Some(RuleAction::Allow) if !request.list.is_empty() => "Rule.AllowList.v1",
         Some(RuleAction::Deny) => "Rule.Deny.v1",
         Some(RuleAction::Allow) => "Rule.Allow.v1",
         Some(RuleAction::Quarantine) => "Rule.Quarantine.v1",
@@ -309,4 +390,19 @@ pub(super) fn report(proven: &ProvenItem, done: String) -> Answer {
         return answer;
     }
     answer.with_headline(done).field("event id", proven.verified.item.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::progress_end;
+
+    #[test]
+    fn terminal_sees_each_bundle_and_a_log_an_occasional_line() {
+        let ends = |bundles: usize, is_terminal: bool| -> String {
+            (1..=bundles).filter_map(|done| progress_end(done * 256, bundles * 256, is_terminal)).collect()
+        };
+        assert_eq!(ends(3, true), "\r\r\n");
+        assert_eq!(ends(40, false), "\n\n");
+        assert_eq!(progress_end(10, 10, false), None);
+    }
 }

@@ -4,8 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_model::subject::{Kind, Subject};
-use cybermesh_proto::reader::is_pseudonym;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::scope::{is_tenant, tenant_of};
 use cybermesh_service::credentials::read_text;
 use cybermesh_service::persons::{PersonSettings, PersonStore};
@@ -15,11 +14,15 @@ use serde::Deserialize;
 /// The prefix that marks a text as the name of a person.
 pub(super) const PERSON: &str = "person:";
 
+/// The reason why a rule about a person blocks no login.
+pub(super) const UNENFORCED: &str =
+    "agents know no name for a pseudonym; use the plain name with --kind user";
+
 /// The `--persons` option.
 #[derive(Args, Default)]
 pub(super) struct PersonsArg {
-    /// The gateway's store of persons: a folder, a redis:// URL, or a .toml file with the table `persons`. With it, a
-    /// user's name and the text person:NAME stand for that person's pseudonym.
+    /// The gateway's store of persons: a folder, a redis:// URL, or a .toml file with the table `persons`. With it,
+    /// the text person:NAME stands for that person's pseudonym.
     #[arg(long, env = "CYBERMESH_PERSONS", value_name = "STORE", hide_env_values = true)]
     persons: Option<String>,
 }
@@ -73,19 +76,14 @@ impl PersonsArg {
         })
     }
 
-    /// Translates the subject `person:NAME`, and with a store also a user who is not given by pseudonym.
+    /// Translates the subject `person:NAME`. A plain name stays, because an agent can enforce only that.
     pub(super) fn subject(
         &self,
         subject: Subject,
         scope: Option<&str>,
         keep: Option<Duration>,
     ) -> Result<Subject, Failure> {
-        let value = subject.value.as_str();
-        let name = match value.strip_prefix(PERSON) {
-            Some(name) => name,
-            None if subject.kind() == Kind::User && !is_pseudonym(value) && self.open()?.is_some() => value,
-            None => return Ok(subject),
-        };
+        let Some(name) = subject.value.as_str().strip_prefix(PERSON) else { return Ok(subject) };
         Subject::parse(subject.kind.as_str(), &self.pseudonym(name, scope, keep)?)
             .ok_or_else(|| Failure::usage("this kind of subject cannot be a person", "use --kind user"))
     }

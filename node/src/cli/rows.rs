@@ -26,7 +26,7 @@ pub(super) async fn require_audit(client: &mut Client) -> Result<(), ClientError
 /// Reads the parameters at `height`; 0 means the newest certified height.
 pub(super) async fn parameters(client: &mut Client, height: u64) -> Result<(Decision, Parameters), Failure> {
     let row = client.row(keys::single(Space::Parameters), height).await?;
-    let parameters = row.proof.value.map(|value| read::<Parameters>(value.as_slice())).transpose()?;
+    let parameters = row.read::<Parameters>()?;
     Ok((row.decision, parameters.unwrap_or_default()))
 }
 
@@ -51,9 +51,9 @@ pub(super) async fn tenant_of_key(
     file: &Path,
 ) -> Result<String, Failure> {
     let row = client.row(keys::by_kid(Space::Keys, &key_set.key_list().kid()), 0).await?;
-    let Some(row) = row.proof.value else {
+    let Some(row) = row.read::<KeyRow>()? else {
         let what = format!("the key in {} is not registered", file.display());
         return Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"));
     };
-    Ok(read::<KeyRow>(row.as_slice())?.tenant.to_string())
+    Ok(row.tenant.to_string())
 }

@@ -23,7 +23,7 @@ pub(super) const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(super) struct Target {
-    /// The subject, such as 10.0.0.5, 10.0.0.0/24 or evil.example.
+    /// The subject, such as 10.0.0.5, 10.0.0.0/24, evil.example or `*.evil.example`.
     subject: String,
     /// The kind of the subject: user, service, process, file or device. Addresses, prefixes and hosts need no
     /// --kind.
@@ -166,11 +166,13 @@ pub(super) fn scope_label(scope: &str) -> String {
     }
 }
 
-/// Names the policy or the operator behind a rule.
+/// Names the policy, the list, the partners or the operator behind a rule.
 pub(super) fn creator(rule: &pb::Rule) -> String {
     match (rule.origin(), &rule.cause, &rule.by) {
         (pb::RuleOrigin::Policy, Some(cause), _) => format!("policy {}", cause.policy),
         (pb::RuleOrigin::Policy, None, _) => "a policy".into(),
+        (pb::RuleOrigin::List, ..) => format!("list {}", rule.list()),
+        (pb::RuleOrigin::Shared, Some(cause), _) => format!("partners {}", cause.partners.join(", ")),
         (.., Some(kid)) => rule.by_name.clone().unwrap_or_else(|| format!("key {kid:.16}")),
         (.., None) => "an operator".into(),
     }

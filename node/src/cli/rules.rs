@@ -17,7 +17,7 @@ use super::rule_rows::{
     COLUMNS, Target, about, creator, describe_switch, line, parse_scope, scope_label, summary, until,
 };
 use super::search::history;
-use super::{approve, coverage, lift, operator, outcome, pending};
+use super::{approve, coverage, lift, operator, outcome, pending, sync};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -44,6 +44,10 @@ pub(super) enum Command {
     Allow(operator::Create),
     /// Put a subject in quarantine.
     Quarantine(operator::Create),
+    /// Make the rules of a named list equal to a file, such as a threat feed or the ranges of a CDN.
+    ///
+    /// The command sends only differences and renewals. `rule sync NAME /dev/null --yes` deletes a list.
+    Sync(sync::Arguments),
     /// Turn a pending rule into a real one, whose lifetime begins now.
     ///
     /// An operator's pending rule needs the key of another owner. `rule list --pending` shows what is pending, and why.
@@ -51,8 +55,9 @@ pub(super) enum Command {
     /// Remove a rule or a pending rule, whether an operator or a policy made it.
     ///
     /// After the lift of a deny or a quarantine for a whole tenant, earlier events no longer count against the subject.
+    /// The lift of a deny also withdraws its offer to partners. A lift changes no list.
     Lift(lift::Lift),
-    /// Set the kill switch: the agents of a scope ignore all automatic rules.
+    /// Set the kill switch: the agents of a scope ignore all automatic rules and deny lists.
     ///
     /// The rules of operators stay in force, and policies go on making automatic rules. These rules apply
     /// again when the switch ends. The switch never needs an approval.
@@ -94,6 +99,7 @@ pub(super) fn run(command: &Command, format: Format) -> Result<Answer, Failure> 
         Command::Deny(create) => operator::create(create, RuleAction::Deny),
         Command::Allow(create) => operator::create(create, RuleAction::Allow),
         Command::Quarantine(create) => operator::create(create, RuleAction::Quarantine),
+        Command::Sync(arguments) => sync::run(arguments),
         Command::Approve(arguments) => approve::run(arguments),
         Command::Lift(arguments) => lift::run(arguments),
         Command::Suspend(suspend) => operator::suspend(suspend),

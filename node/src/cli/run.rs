@@ -6,15 +6,16 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use cybermesh_ingest::kafka::{EmbeddedBroker, KafkaError};
 use cybermesh_proto::Code;
 use cybermesh_server::run::{ExitReason, start};
 use cybermesh_service::process::{blocking, runtime, shutdown_signal};
 use cybermesh_service::{Failure, SetupError};
-use tokio::time::interval;
+use tokio::time::{MissedTickBehavior, interval};
 
-use super::first_changes::{ALL_PRESETS, named_policies};
+use super::dev_folder::{Bus, ChainOptions, DevFolder};
+use super::first_changes::{ALL_PRESETS, are_undecided, failed_change, named_policies};
 use super::node_home::NodeHome;
 use super::output::Answer;
 use super::{agent, demo_data};
@@ -22,10 +23,9 @@ use crate::local::demo::demo;
 use crate::local::{
     AGENT_HOME, AGENT_TICKET, LocalBridge, LocalCluster, demo_host, pointer, private_tempdir,
 };
-use crate::produce::SignatureMode;
 
-/// Time to wait for new nodes to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// A start that takes long says every 5 s for what it waits.
+const NOTE_INTERVAL: Duration = Duration::from_secs(5);
 /// A rebalance takes the embedded broker at least 3 s, so a look at the bridges each second sees it in time.
 const GROUPS_INTERVAL: Duration = Duration::from_secs(1);
 /// A lead of 150 ms suffices for a member on a busy machine.
@@ -52,23 +52,12 @@ pub(super) struct Start {
 /// Run a development cluster on this machine until Ctrl-C.
 #[derive(Args)]
 pub(super) struct Dev {
-    /// New folder for the cluster. Logs and keys stay there after the exit, but `dev` cannot resume the
-    /// chain. The default is a temporary folder in `~/.local/state/cybermesh`.
+    /// Keep the cluster in this folder. The next `dev` with this folder resumes the chain, with the same keys, ports
+    /// and options. The default is a temporary folder in `~/.local/state/cybermesh`.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Number of validators.
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(4..=31))]
-    nodes: u16,
-    /// Preferred first port. If the ports are in use, the cluster moves to higher ports.
-    #[arg(long, default_value_t = 7400)]
-    port: u16,
-    /// Message bus for inbound events and outbound records. The value `kafka` starts an embedded test broker,
-    /// and a bridge beside each node.
-    #[arg(long, value_enum, default_value_t = BusArg::Kafka)]
-    bus: BusArg,
-    /// Signatures that the producers must provide.
-    #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
-    signatures: SignatureMode,
+    #[command(flatten)]
+    options: ChainOptions,
     /// Run the demo: an alert, a policy, a rule, a dropped packet, a killed leader, a receipt, and data to investigate.
     #[arg(long)]
     demo: bool,
@@ -78,14 +67,6 @@ pub(super) struct Dev {
     /// Play the demo's host inside its network namespace, with the sockets in this folder.
     #[arg(long, hide = true)]
     demo_host: Option<PathBuf>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum BusArg {
-    /// No bus; events arrive only through the API.
-    None,
-    /// Apache Kafka.
-    Kafka,
 }
 
 /// Runs `cybermesh start`.
@@ -151,21 +132,18 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
         (None, Some(temporary)) => temporary.path().join("cluster"),
         (None, None) => PathBuf::from("cluster"),
     };
-    if folder.join("genesis.cbor").exists() {
-        let what =
-            format!("{} already contains a cluster, and `dev` always begins a new chain", folder.display());
-        let remedy = "choose a new folder, or use `cybermesh init` for a cluster that can be restarted";
-        return Err(Failure::usage(what, remedy));
+    let mut folder = DevFolder::open(folder, &arguments.options)?;
+    if arguments.demo && folder.stored.has_started {
+        return Err(Failure::usage("the demo needs a new chain", "omit --demo, or choose a new --dir"));
     }
     // The broker must outlive the bridges.
-    let broker = broker(arguments)?;
+    let broker = broker(folder.stored.bus)?;
     runtime()?.block_on(async {
-        let Dev { nodes, port, signatures, .. } = *arguments;
-        let mut cluster = LocalCluster::detectors(&folder, nodes, port, signatures, broker.as_ref())?;
+        let mut cluster = folder.cluster(broker.as_ref())?;
         let bridges = cluster.bridges.iter().map(|bridge| bridge.metrics).collect();
         // A signal at any point stops the nodes and removes the temporary folder.
         tokio::select! {
-            shown = show(&mut cluster, arguments) => shown,
+            shown = show(&mut cluster, &mut folder, arguments) => shown,
             () = shutdown_signal(false) => Ok(()),
             Err(failure) = help_groups(broker.as_ref(), bridges) => Err(failure),
         }
@@ -174,8 +152,8 @@ pub(super) fn cluster(arguments: &Dev) -> Result<Answer, Failure> {
 }
 
 /// Starts the embedded broker, unless the cluster has no bus.
-fn broker(arguments: &Dev) -> Result<Option<EmbeddedBroker>, Failure> {
-    if arguments.bus == BusArg::None {
+fn broker(bus: Bus) -> Result<Option<EmbeddedBroker>, Failure> {
+    if bus == Bus::None {
         return Ok(None);
     }
     let started = EmbeddedBroker::start();
@@ -206,10 +184,13 @@ async fn help_groups(broker: Option<&EmbeddedBroker>, bridges: Vec<SocketAddr>) 
 
 /// Starts the cluster, prints its addresses, runs the demo if requested, and supervises the nodes unless
 /// `--exit` is set.
-async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure> {
+async fn show(cluster: &mut LocalCluster, folder: &mut DevFolder, arguments: &Dev) -> Result<(), Failure> {
     let begin = Instant::now();
+    wait(cluster, async |cluster| cluster.obstacle()).await?;
     cluster.start_all()?;
-    ready(cluster).await?;
+    wait(cluster, async |cluster| cluster.unready().await).await?;
+    wait(cluster, async |cluster| undecided(cluster)).await?;
+    check_first_changes(cluster)?;
     // The command does not wait for the bridges, because the broker keeps the records until their groups have formed.
     if cluster.broker().is_some() {
         cluster.start_bridges()?;
@@ -227,16 +208,12 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure
     }
     print_bus(cluster);
     println!("\n  console  {}", console_url(cluster));
-    agent::prepare(cluster).await?;
-    println!(
-        "  agent    {} is enrolled; further agents join with {AGENT_TICKET}",
-        cluster.folder.join(AGENT_HOME).display()
-    );
-    let policies = named_policies(&[ALL_PRESETS.into()])?;
-    println!(
-        "  policies {}",
-        Vec::from_iter(policies.iter().map(|policy| policy.id.name.as_str())).join(", ")
-    );
+    if folder.stored.has_started {
+        println!("  resumed  with the rules, policies and agents of the last run");
+    } else {
+        enrol_agent(cluster).await?;
+        folder.mark_started()?;
+    }
     if arguments.demo {
         demo(cluster).await?;
         demo_data::add(cluster).await?;
@@ -260,6 +237,22 @@ async fn show(cluster: &mut LocalCluster, arguments: &Dev) -> Result<(), Failure
         demo_data::print_questions();
     }
     Ok(supervise(cluster).await?)
+}
+
+/// Enrols the agent of a new chain, and prints with what the chain begins.
+async fn enrol_agent(cluster: &mut LocalCluster) -> Result<(), Failure> {
+    wait(cluster, async |cluster| {
+        let failure = agent::enrol_first(&cluster.folder).await.err()?;
+        Some(format!("the agent's enrolment: {failure}"))
+    })
+    .await?;
+
+    let home = cluster.folder.join(AGENT_HOME);
+    println!("  agent    {} is enrolled; further agents join with {AGENT_TICKET}", home.display());
+    let policies = named_policies(&[ALL_PRESETS.into()])?;
+    let names = Vec::from_iter(policies.iter().map(|policy| policy.id.name.as_str()));
+    println!("  policies {}", names.join(", "));
+    Ok(())
 }
 
 /// Prints the addresses of the embedded broker and of the bridges.
@@ -322,20 +315,38 @@ fn print_suggestions(cluster: &LocalCluster) {
     );
 }
 
-/// Waits until every node is ready and has a certified block.
-async fn ready(cluster: &mut LocalCluster) -> Result<(), SetupError> {
-    let begin = Instant::now();
+fn undecided(cluster: &LocalCluster) -> Option<String> {
+    let node =
+        cluster.nodes.iter().find(|node| are_undecided(&node.home) && failed_change(&node.home).is_none())?;
+    Some(format!("the first policies to be decided; see {}", node.log_file().display()))
+}
+
+/// Quotes the log about a failed first change, because a temporary folder ends with the command.
+fn check_first_changes(cluster: &LocalCluster) -> Result<(), Failure> {
+    let Some(node) = cluster.nodes.first() else { return Ok(()) };
+    let Some(file) = failed_change(&node.home) else { return Ok(()) };
+    let log = std::fs::read_to_string(node.log_file()).unwrap_or_default();
+    let cause = log.lines().rfind(|line| line.contains("first_change_failed")).unwrap_or("see node.log");
+    let what = format!("the first change {} was not applied: {cause}", file.display());
+    Err(Failure::usage(what, "choose a new --dir, or remove the file to go on without the change"))
+}
+
+/// Waits until `awaited` names nothing more, or a node exits. A busy machine can exceed any time limit.
+async fn wait(
+    cluster: &mut LocalCluster,
+    awaited: impl AsyncFn(&LocalCluster) -> Option<String>,
+) -> Result<(), SetupError> {
+    let mut noted = Instant::now();
     let mut ticker = interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticker.tick().await;
         check_alive(cluster)?;
-        if cluster.is_ready().await {
-            return Ok(());
+        let Some(what) = awaited(&*cluster).await else { return Ok(()) };
+        if noted.elapsed() >= NOTE_INTERVAL {
+            println!("waiting for {what}");
+            noted = Instant::now();
         }
-        if begin.elapsed() > READY_TIMEOUT {
-            let note = format!("timed out after {} s; see node.log in each home", READY_TIMEOUT.as_secs());
-            return Err(SetupError::new(Code::NodeNotReady, "the cluster did not become ready", note));
-        }
+        ticker.tick().await;
     }
 }
 

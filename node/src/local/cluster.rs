@@ -14,12 +14,11 @@ use cybermesh_ingest::kafka::EmbeddedBroker;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{ChainId, Code};
-use cybermesh_server::home::{Cluster, ClusterPlan, NodePlan, ProducerPlan, make_cluster};
+use cybermesh_server::home::{Cluster, ClusterPlan, CreatedNode, NodePlan, ProducerPlan, make_cluster};
 use cybermesh_service::SetupError;
 use cybermesh_service::tls::TlsSettings;
 
-use super::bridge::{LocalBridge, bridge_clients};
-use crate::produce::SignatureMode;
+use super::bridge::LocalBridge;
 
 /// The enrolled agent's home in the folder of `cybermesh dev`.
 pub const AGENT_HOME: &str = "agent";
@@ -84,13 +83,17 @@ impl LocalCluster {
     /// Creates the homes of a cluster without starting the nodes. `program` is the path of the `cybermesh`
     /// binary.
     pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, SetupError> {
-        let Cluster { genesis, nodes, administrators, producers, client } = make_cluster(folder, plan)?;
+        Self::new(folder, program, make_cluster(folder, plan)?)
+    }
+
+    fn new(folder: &Path, program: &Path, cluster: Cluster) -> Result<Self, SetupError> {
+        let Cluster { genesis, nodes, administrators, producers, client } = cluster;
         let certificate = client.as_ref().map(|client| TlsSettings::in_directory(&folder.join(client)));
         let channels = Channels::new(certificate.as_ref()).map_err(|refusal| SetupError {
             what: "the client certificate cannot be used".into(),
             refusal,
         })?;
-        let node = |created: cybermesh_server::home::CreatedNode| LocalNode {
+        let node = |created: CreatedNode| LocalNode {
             plan: created.node,
             home: created.home,
             starts: 0,
@@ -116,28 +119,22 @@ impl LocalCluster {
         })
     }
 
-    /// Creates the cluster of `cybermesh dev`, with its producers, on free ports at or above `port`. If
-    /// `broker` is given, the bridges use it.
-    pub fn detectors(
+    /// Opens the cluster on loopback that was made from `plan`. If `broker` is given, the bridges use it.
+    pub(crate) fn open(
         folder: &Path,
-        nodes: u16,
-        port: u16,
-        signatures: SignatureMode,
+        genesis: TrustedGenesis,
+        plan: ClusterPlan,
         broker: Option<&EmbeddedBroker>,
     ) -> Result<Self, SetupError> {
-        let port = free_ports(port, nodes).ok_or_else(|| {
-            SetupError::new(
-                Code::ConfigField,
-                "no free ports on this machine",
-                "choose another range with --port",
-            )
-        })?;
-        let mut plan = with_detectors(ClusterPlan::local(nodes, port), signatures.demand());
-        plan.settings.push(("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string()));
-        if broker.is_some() {
-            plan.clients = bridge_clients(plan.nodes.len());
-        }
-        let mut cluster = Self::make(folder, &current_exe()?, &plan)?;
+        let administrators = (1..=plan.administrators.count)
+            .map(|number| folder.join(format!("administrators/admin-{number}.key")))
+            .collect();
+        let producers =
+            plan.producers.iter().map(|key| folder.join(format!("producers/{}.key", key.name))).collect();
+        let nodes = plan.nodes.into_iter().map(|node| CreatedNode { home: folder.join(&node.name), node });
+        let made = Cluster { genesis, nodes: nodes.collect(), administrators, producers, client: None };
+
+        let mut cluster = Self::new(folder, &current_exe()?, made)?;
         if let Some(broker) = broker {
             let topics = [inbound_topics(&cluster.genesis), outbound_topics(&cluster.genesis)].concat();
             broker.create(&topics).map_err(|error| {
@@ -161,16 +158,30 @@ impl LocalCluster {
         self.embedded.as_deref()
     }
 
-    /// Returns whether every node is ready and has a certified block.
-    pub async fn is_ready(&self) -> bool {
-        for index in 0..self.nodes.len() {
-            let Some(mut client) = self.client(index).await else { return false };
-            let Ok((status, _)) = client.status().await else { return false };
+    /// Describes the first node that is not ready or has no certified block, for a sentence with "waiting for".
+    pub async fn unready(&self) -> Option<String> {
+        for (index, node) in self.nodes.iter().enumerate() {
+            let silent = format!("{} to answer; see {}", node.plan.name, node.log_file().display());
+            let Some(mut client) = self.client(index).await else { return Some(silent) };
+            let Ok((status, _)) = client.status().await else { return Some(silent) };
             if status.state() != pb::NodeState::Ready || status.certified == 0 {
-                return false;
+                let reason = if status.reason.is_empty() { "no block is certified" } else { &status.reason };
+                return Some(format!("{}: {reason}", node.plan.name));
             }
         }
-        true
+        None
+    }
+
+    /// Describes a process that would make the start fail. The nodes of a killed parent need a moment to exit.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        for node in &self.nodes {
+            if File::open(node.log_file()).is_ok_and(|log_file| log_file.try_lock().is_err()) {
+                return Some(format!("{} of the last run to exit", node.plan.name));
+            }
+        }
+        let mut ports = self.nodes.iter().flat_map(|node| (node.plan.p2p.port()..).take(PORTS_USED.into()));
+        let used = ports.find(|port| !is_free(*port))?;
+        Some(format!("port {used}; stop the process that uses it"))
     }
 
     /// Starts a node unless it is running, and rewrites `endpoints.json`.
@@ -287,6 +298,8 @@ impl LocalNode {
 
     fn spawn(&self, program: &Path) -> io::Result<Child> {
         let log_file: File = OpenOptions::new().create(true).append(true).open(self.log_file())?;
+        // The node inherits this lock, which therefore shows a later parent that the node still runs.
+        log_file.lock_shared()?;
         // The pipe on standard input closes when this process exits for any reason, and the node then exits
         // too.
         Command::new(program)
@@ -330,9 +343,11 @@ pub(crate) fn current_exe() -> Result<PathBuf, SetupError> {
     })
 }
 
-/// Adds an operator, a sensor and four detectors of two tenants to `plan`.
+/// Returns the plan of `cybermesh dev`, with an operator, a sensor and four detectors of two tenants.
 /// `demand` sets the required signatures.
-fn with_detectors(plan: ClusterPlan, demand: Demand) -> ClusterPlan {
+pub(crate) fn dev_plan(nodes: u16, first_port: u16, demand: Demand) -> ClusterPlan {
+    let mut plan = ClusterPlan::local(nodes, first_port);
+    plan.settings.push(("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string()));
     let detector = |name: &str, tenant: &str| ProducerPlan { demand, ..ProducerPlan::detector(name, tenant) };
     let producers = vec![
         detector(DETECTOR, "acme").in_groups(&["anomalies"]),

@@ -79,7 +79,7 @@ pub(crate) async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
     println!("  {} ms later the other validators have certified the rule", killed.elapsed().as_millis());
     show_block(cluster, host.as_mut(), SECOND_ATTACKER).await?;
     cluster.start(leader)?;
-    until("the restarted node", async || Ok(cluster.is_ready().await.then_some(()))).await?;
+    until("the restarted node", async || Ok(cluster.unready().await.is_none().then_some(()))).await?;
     println!("  {name} has restarted and takes part again");
 
     println!("\n6 ▸ The receipt of the first alert is verified offline, against the genesis hash alone");

@@ -16,4 +16,4 @@ pub(crate) use cluster::private_tempdir;
 pub use cluster::{
     AGENT_HOME, AGENT_TICKET, LocalCluster, LocalNode, SENSOR, SENSOR_KEY, SERVICE_KEY, free_ports,
 };
-pub(crate) use cluster::{DETECTOR, first_producer};
+pub(crate) use cluster::{DETECTOR, dev_plan, first_producer};

@@ -10,12 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cybermesh_effects::policies::compiled;
 use cybermesh_effects::{items, system_items};
 use cybermesh_executor::applied::OutboundBody;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::{outbound, tree};
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
-use cybermesh_model::rows::{RuleAction, Space, keys};
+use cybermesh_model::rows::{Mode, RuleAction, Space, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{Item, ItemKind};
@@ -23,6 +24,7 @@ use cybermesh_proto::event::BundleDraft;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::merkle::root_of;
 use cybermesh_proto::message::pb::control::v1::Grant;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::receipt::TxLeaf;
@@ -44,15 +46,35 @@ const TRUE_HOST: u8 = 77;
 const CANDIDATES: [u8; 3] = [76, TRUE_HOST, 78];
 /// The nonces of the victims repeat this byte. The attacker's own nonces, and its guesses, repeat zero.
 const TRUE_NONCE: u8 = 0xa7;
+const REASON: &str = "the words of an operator";
 const VICTIMS: [&str; 2] = ["acme", "initech"];
 /// The spaces whose rows can depend on a victim's address.
-const SPACES: [Space; 5] = [Space::Subjects, Space::Rules, Space::Streams, Space::Markers, Space::Budgets];
+const SPACES: [Space; 6] =
+    [Space::Subjects, Space::Rules, Space::Streams, Space::Markers, Space::Budgets, Space::Offers];
 
-/// A chain of the three tenants.
+/// The victims share their blocks with this tenant.
+const PARTNER: &str = "hooli";
+
+/// The attacker asks for the blocks of all others, without their consent. It is a partner of their receiver too.
+fn consents() -> [Action; 4] {
+    let takes = |partners| {
+        format!("rules: [{{name: any, partners: [{partners}], count: 1, action: block, for: 1h}}]")
+    };
+    let gives = || format!("share_with: [{PARTNER}]");
+    let greedy = format!("{}, {}", gives(), takes("acme, hooli, initech"));
+    [("acme", gives()), ("initech", gives()), (PARTNER, takes("acme, globex, initech")), ("globex", greedy)]
+        .map(|(tenant, fields)| {
+            let policy =
+                compiled(&format!("policy: {{name: partners, version: 1, tenant: {tenant}, {fields}}}"));
+            system_items::set_policy(&policy, 0, Mode::Enabled)
+        })
+}
+
+/// A chain of the four tenants.
 struct World {
     node: Node,
     /// The API keys of an administrator of each tenant.
-    keys: [String; 3],
+    keys: BTreeMap<&'static str, String>,
     /// The items of each height, from height 2.
     blocks: Vec<Vec<Item>>,
 }
@@ -62,12 +84,21 @@ impl World {
     fn new(host: u8, nonce: u8) -> Self {
         let mut node = Node::new();
         let mut actions: Vec<_> = TENANTS.map(|tenant| system_items::register(&account(tenant))).into();
-        let keys = TENANTS.map(|tenant| {
-            let (key, action) =
-                key_principal(tenant, 0, vec![Grant { tenant: tenant.into(), ..unlimited("administrator") }]);
-            actions.push(action);
-            key
-        });
+        let keys = TENANTS
+            .into_iter()
+            .chain([PARTNER])
+            .map(|tenant| {
+                let (key, action) = key_principal(
+                    tenant,
+                    0,
+                    vec![Grant { tenant: tenant.into(), ..unlimited("administrator") }],
+                );
+                actions.push(action);
+                (tenant, key)
+            })
+            .collect();
+        actions.push(system_items::register(&account(PARTNER)));
+        actions.extend(consents());
         node.govern(actions);
         Self { node, keys, blocks: blocks(host, nonce) }
     }
@@ -83,7 +114,7 @@ impl World {
     /// Executes the true chain, and returns what the administrator of a tenant has read meanwhile.
     async fn observed_by(tenant: &str) -> (Self, Haul, Client) {
         let (mut world, mut haul) = (Self::new(TRUE_HOST, TRUE_NONCE), Haul::default());
-        let key = &world.keys[TENANTS.iter().position(|name| *name == tenant).unwrap()];
+        let key = &world.keys[tenant];
         let client = serve(world.node.engine.clone(), settings()).await.with_token(key);
         for block in &world.blocks {
             world.node.decide(block.clone());
@@ -113,7 +144,7 @@ impl World {
 /// Each victim gets a score with an automatic rule, a requested rule that expires, and a rejected event. The attacker
 /// sends the last item of most blocks, and the only item of the blocks in which the rules expire.
 fn blocks(host: u8, nonce: u8) -> Vec<Vec<Item>> {
-    let request = RuleRequest { ttl_ms: 3000, reason: "a test".into(), ..RuleRequest::default() };
+    let request = RuleRequest { ttl_ms: 3000, reason: REASON.into(), ..RuleRequest::default() };
     let event = |tenant: &str, seq: u64| {
         let (account, is_victim) = (account(tenant), VICTIMS.contains(&tenant));
         let subnet = if tenant == VICTIMS[0] { seq } else { 4 + seq };
@@ -163,7 +194,7 @@ fn audit_leaves(world: &World, twin: &World) -> Guesses {
 fn subtrees(world: &World, twin: &World) -> Guesses {
     let ids = VICTIMS.into_iter().flat_map(|victim| SPACES.map(|space| keys::subtree(space, victim)));
     let mut guesses = Vec::new();
-    for id in ids.chain([keys::single(Space::Due)]) {
+    for id in ids.chain([keys::single(Space::Due), keys::subtree(Space::Rules, PARTNER)]) {
         for height in world.heights() {
             let [state, guess] = [world, twin].map(|chain| chain.node.engine.state.at(height).unwrap());
             if let Some(entry) = guess.tree().entry(&id) {
@@ -236,8 +267,8 @@ async fn hashes_of_the_audit_log_confirm_no_foreign_rule() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hashes_of_the_state_confirm_no_foreign_subtree() {
-    // The kinds are five subtrees of each victim, and the queue of expiries.
-    expect_hidden(subtrees, 11).await;
+    // The kinds are six subtrees of each victim, the queue of expiries, and the shared rules.
+    expect_hidden(subtrees, 14).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -330,4 +361,13 @@ async fn questions_about_a_true_and_a_false_candidate_have_the_same_answers() {
             assert_eq!(differs, sees_acme, "{right} as {tenant}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn receiver_learns_the_blocked_addresses_but_no_event_reason_or_row_of_a_source() {
+    let (world, haul, _) = World::observed_by(PARTNER).await;
+    let learned = [1, 2, 3].map(|subnet| haul.contains_text(&format!("{NETWORK}{subnet}.{TRUE_HOST}")));
+    assert_eq!(learned, [true, true, false]);
+    assert!(haul.contains_text("blocked by acme") && !haul.contains_text(REASON));
+    assert_eq!(haul.confirm(unsalted(&world)), BTreeSet::new());
 }

@@ -126,6 +126,8 @@ async fn log_has_no_name_for_which_a_client_has_asked() {
             "/v1/events?kind=user&subject=zelda&label=user%3Dzelda&resource=urn:zelda",
             "subject user ?, resource ?, label user=?",
         ),
+        ("/v1/events?correlation_id=zelda", "case ?"),
+        ("/v1/events/stream?from=tail&correlationId=zelda", "control.events.v1 ?"),
         ("/v1/top/types?kind=host&subject=zelda", "by type subject host ?"),
         ("/v1/rules/history?kind=user&subject=zelda", "subject user ?"),
         ("/v1/subjects/zelda?kind=user", "user ?"),

@@ -52,7 +52,7 @@ async fn start_cluster() -> launch::Nodes {
     let mut cluster = launch::nodes(env!("CARGO_BIN_EXE_cybermesh"), &plan).unwrap();
     cluster.start_all().unwrap();
     let wait = Wait::begin();
-    while !cluster.is_ready().await {
+    while cluster.unready().await.is_some() {
         assert!(wait.goes_on().await, "the nodes do not become ready");
     }
     cluster

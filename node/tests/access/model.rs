@@ -125,12 +125,17 @@ impl Member {
                 self.has_for("rules", scope)
             }
             Space::Activity | Space::Budgets => self.has_for("rules", scope),
-            Space::Pending | Space::Markers => self.has_for("rules", scope) && self.has_for("events", scope),
+            Space::Pending | Space::Markers | Space::Offers => {
+                self.has_for("rules", scope) && self.has_for("events", scope)
+            }
             Space::Rules | Space::RuleCounts | Space::Revisions => self.sees_rule(scope),
             Space::Policies | Space::Usage if scope == "*" => self.has("rules") || self.has("submit"),
             Space::Policies | Space::Usage => self.has_for("rules", scope) || self.has_for("submit", scope),
             Space::Conduct | Space::Streams | Space::Chunks | Space::Marks | Space::Redriven => {
                 self.sees_streams_of(scope)
+            }
+            Space::Sources | Space::SourceCounts => {
+                self.has_for("events", scope) || self.has_for("rules", scope)
             }
             Space::Readers => self.has_for("events", scope) || self.has_for("submit", scope),
             _ if scope != "*" => self.has_unlimited("events"),

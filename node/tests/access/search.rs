@@ -278,11 +278,42 @@ async fn log_names_each_filter_and_the_refusal_of_a_foreign_tenant() {
     for line in [
         json!({ "method": "GET /v1/events", "object": "subject ip 203.0.113.7, producer ids" }),
         json!({ "method": "GET /v1/top/{group}", "object": "by subject since 1970-01-01T00:00:01.000Z", "tenant": "acme" }),
-        json!({ "method": "ListEvents", "object": "case c", "tenant": "globex", "result": "authz.deny.limits" }),
+        json!({ "method": "ListEvents", "object": "case ?", "tenant": "globex", "result": "authz.deny.limits" }),
     ] {
         expect_line(&local, line).await;
     }
     // An unknown tenant looks like a foreign one, except to a client of all tenants.
     assert_eq!(acme.get("/v1/top/types?tenant=nobody").await.answer().await, OUTSIDE_LIMITS);
     assert_eq!(local.get("/v1/top/types?tenant=nobody").await.answer().await, "404 api.not_found");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_address_finds_the_events_and_the_score_of_its_64() {
+    let mut node = Node::new();
+    for (seq, prefix) in (1..).zip(["2001:db8:1:2::/64", "2001:db8:1::/48"]) {
+        let event = node.event_with(seq, |event| {
+            event.entity_kind = "cidr".into();
+            event.entity_value = prefix.into();
+        });
+        node.decide(vec![event]);
+    }
+    let local = serve(frozen(&node), settings()).await;
+
+    for (address, is_inside) in [("2001:db8:1:2::7", true), ("2001:db8:1:3::7", false)] {
+        for (path, member) in [
+            (format!("/v1/events?subject={address}"), "/events/0"),
+            (format!("/v1/subjects/{address}"), "/scores/0"),
+            (format!("/v1/state/ip/{address}"), "/score/tenant"),
+            (format!("/v1/state/ip/{address}?tenant=acme"), "/score/tenant"),
+        ] {
+            let found = local.get(&path).await.json().await;
+            assert_eq!(found.pointer(member).is_some(), is_inside, "{path}: {found}");
+        }
+        let stream = local.get(&format!("/v1/events/stream?since=1&entity=ip:{address}")).await;
+        assert_eq!(stream.messages().await.len(), usize::from(is_inside), "{address}");
+    }
+
+    let attackers = local.get("/v1/top/subjects?kind=ip&severity=1").await.json().await;
+    assert_eq!(attackers["groups"][0]["key"], "cidr 2001:db8:1:2::/64");
+    assert_eq!(attackers["events"], 1);
 }

@@ -18,12 +18,14 @@ use tonic_prost::ProstCodec;
 use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-use crate::access::client::{Client, Connection, NO_CERTIFICATE, NO_CREDENTIAL, NO_PERMISSION, OK, answer};
+use crate::access::client::{
+    Client, Connection, NO_CERTIFICATE, NO_CREDENTIAL, NO_PERMISSION, OK, OUTSIDE_LIMITS, answer,
+};
 use crate::access::issuer::Issuer;
 use crate::access::server::{Authority, frozen, serve, settings};
 use crate::test_node::Node;
 use crate::test_node::agents::Agent;
-use crate::test_node::rights::{principal, unlimited};
+use crate::test_node::rights::{grant, principal, unlimited};
 
 const ROLES: [&str; 8] =
     ["viewer", "analyst", "operator", "auditor", "administrator", "producer", "agent", "bridge"];
@@ -411,5 +413,16 @@ fn page_shows_the_table() {
             markdown(),
             "`make bless` writes the table into docs/reference/permissions.md"
         );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_of_one_tenant_reads_no_figures_about_all_tenants() {
+    let mut node = Node::new();
+    let token = node.register_key("operator", vec![grant("operator", "acme")]);
+    let local = serve(frozen(&node), settings()).await;
+
+    for path in ["/v1/health", "/v1/history"] {
+        assert_eq!(local.with_token(&token).get(path).await.answer().await, OUTSIDE_LIMITS, "{path}");
     }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use cybermesh_agent::Ticket;
 use cybermesh_support::Wait;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -133,6 +133,9 @@ fn agent_needs_no_node_to_start_or_pause_and_ends_only_when_the_nodes_refuse_it(
     broken_output_is_logged_and_fails_the_status(&site);
     agent_follows_an_epoch_change(&site);
     terminate(agent);
+    if geteuid().is_root() {
+        root_pauses_only_nftables_in_the_home_of_another_user(&site);
+    }
     pause_needs_neither_a_node_nor_an_agent(&site);
 
     fs::write(site.dev.path("fra/rules"), "damaged").unwrap();
@@ -180,6 +183,26 @@ fn agent_follows_an_epoch_change(site: &Site) {
     site.deny("198.51.100.4");
     site.until_covered("198.51.100.4", "enforcing");
     assert!(site.dev.path("fra/epochs").exists());
+}
+
+/// Only root can give a home to another user.
+fn root_pauses_only_nftables_in_the_home_of_another_user(site: &Site) {
+    let script = r#"cp -r fra foreign; echo "$1" >foreign/outputs.json; chown -R "$SUDO_UID" foreign
+        "$0" agent pause --ttl 15m --home foreign; echo "exit $?"
+        "$0" agent status --home foreign; nft list set inet cybermesh wait4_32; rm -r foreign"#;
+    let mut last: Value = serde_json::from_str(&site.read("fra/outputs.json")).unwrap();
+    last["outputs"]["nftables"] = true.into();
+    for (files, exit) in [(last["outputs"]["files"].take(), 2), (Value::Array(Vec::new()), 0)] {
+        last["outputs"]["files"] = files;
+        let mut command = Command::new("unshare");
+        command.args(["--net", "sh", "-c", script, env!("CARGO_BIN_EXE_cybermesh")]).arg(last.to_string());
+        let output = command.env("SUDO_UID", "54321").current_dir(site.dev.path("")).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains(&format!("exit {exit}")), "{output:?}");
+        assert!(printed.contains("198.51.100.1 timeout"), "{output:?}");
+        assert_eq!(printed.contains("not yet in all outputs"), exit != 0, "{output:?}");
+        assert!(site.read("fra.txt").contains("198.51.100.1"));
+    }
 }
 
 fn pause_needs_neither_a_node_nor_an_agent(site: &Site) {

@@ -33,7 +33,7 @@ fn scrape(address: &str) -> io::Result<String> {
 }
 
 /// Adds up the series of all bridges that begin with `name`. The result is `None` if no bridge has such a series.
-fn sum(dev: &Dev, name: &str) -> Option<u64> {
+pub(super) fn sum(dev: &Dev, name: &str) -> Option<u64> {
     let pages: String = bridges(dev).iter().filter_map(|(_, address)| scrape(address).ok()).collect();
     let series = pages.lines().filter(|line| line.starts_with(name));
     series.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).reduce(u64::saturating_add)

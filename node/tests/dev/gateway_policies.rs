@@ -138,6 +138,9 @@ fn sources_obey_a_new_denying_clause_and_two_keys_count_as_two_producers() {
             json!({ "event": "gateway_counts", "source": source, "events": 2, "filtered": 1, "refused": 1 }),
         );
     }
+    dev.until(&["producer", "list"], |list| {
+        (0..3).all(|number| list.to_string().contains(&format!("/source-{number}")))
+    });
     let dead_letter = gateway.logged(json!({ "event": "gateway_dead_letters", "source": "alerts" }));
     assert!(dead_letter["first"].as_str().unwrap().contains(DENIAL), "{dead_letter}");
 }

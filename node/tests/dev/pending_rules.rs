@@ -48,7 +48,7 @@ impl Dev {
 
     /// Runs a command that sends an item, and checks its headline.
     #[track_caller]
-    fn act(&self, line: &str, headline: &str) -> Value {
+    pub(super) fn act(&self, line: &str, headline: &str) -> Value {
         self.settled(self.expect(line, "result", headline))
     }
 
@@ -73,7 +73,7 @@ impl Dev {
         changes.map(|change| ["change", "by"].map(|name| change[name].as_str().unwrap()).join(" ")).collect()
     }
 
-    fn register(&self, name: &str, role: &str, terms: &str) {
+    pub(super) fn register(&self, name: &str, role: &str, terms: &str) {
         self.line(&format!("keys create {name}.key --role {role} --open-keys"));
         let line = format!("gov propose register-key {name}.key.pub --tenant acme {terms}");
         self.govern(&Vec::from_iter(line.split_whitespace()));
@@ -119,6 +119,7 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
     let kid = dev.producer("producers/edge-1.key").keys.key_list().kid().to_string();
     let cause = json!({
         "policy": "acme/ssh", "revision": 1, "clause": "guessing", "count": 2, "offence": 1, "keys": [kid],
+        "partners": [],
     });
     assert_eq!((&listed["origin"], &listed["cause"]), (&json!("policy"), &cause));
 
@@ -232,7 +233,7 @@ fn wide_automatic_rule_needs_two_operators(dev: &Dev) {
 
 fn narrow_rules_and_the_kill_switch_need_no_approval(dev: &Dev) {
     dev.act("rule deny 172.32.0.0/16 --reason scans", "rule created");
-    dev.act("rule suspend --scope *", "automatic rules are suspended for all tenants");
+    dev.act("rule suspend --scope *", "automatic rules and deny lists are suspended for all tenants");
     let rules = dev.line("rule list --scope *");
     assert_eq!(rules["rules"][0]["action"], "suspend", "{rules}");
     dev.act("rule resume --scope *", "kill switch lifted");

@@ -47,7 +47,7 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
     // Three processes meet a new name at once.
     let answers = std::thread::scope(|scope| {
         let dev = &dev;
-        ["deny Alice --kind user", "quarantine person:alice", "allow person:ALICE --priority 1"]
+        ["deny person:Alice", "quarantine person:alice", "allow person:ALICE --priority 1"]
             .map(|rule| {
                 scope.spawn(move || dev.line(&format!("rule {rule} --reason test --persons persons")))
             })
@@ -55,6 +55,8 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
     });
     let alice = pseudonym(&store, "alice");
     assert!(answers.iter().all(|answer| answer.to_string().contains(&alice)), "{answers:?}");
+    assert!(answers[0]["unenforced"].is_string(), "{answers:?}");
+    dev.expect("rule deny mallory --kind user --reason test --persons persons", "result", "mallory");
     dev.expect(
         "rule lift person:alice --action allow --reason test --persons persons",
         "result",
@@ -63,10 +65,7 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
     dev.says("rule explain person:alice --tenant acme --persons persons", "result", "is blocked");
     assert_eq!(exit(&dev, "rule explain person:alice --persons persons"), Some(2));
     assert_eq!(exit(&dev, "rule history person:bob --tenant acme --persons persons"), Some(5));
-    assert_eq!(
-        events(&dev, "--subject alice --kind user --persons persons")[0]["event"]["entity_value"],
-        "alice"
-    );
+    assert_eq!(events(&dev, "--subject person:alice --persons persons")[0]["event"]["entity_value"], "alice");
 
     fs::write(dev.path("store.toml"), "[persons]\nstore = 'persons'").unwrap();
     dev.expect(&format!("{ADD} --persons store.toml"), "outcome", "governance.applied");

@@ -136,7 +136,7 @@ fn mistakes_are_explained(dev: &Dev) {
 fn concurrent_commands_all_take_effect(dev: &Dev) {
     std::thread::scope(|scope| {
         for net in 1..=3 {
-            let line = format!("rule deny 10.{net}.0.0/16 --reason test");
+            let line = format!("rule deny 10.{net}.0.0/16 --reason test --yes");
             scope.spawn(move || dev.expect(&line, "result", "rule created: deny cidr"));
         }
     });

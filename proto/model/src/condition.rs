@@ -249,6 +249,12 @@ impl Condition {
         trees(&self.0).all(|tree| holds(tree, facts))
     }
 
+    /// Returns `false` only if no score and no conduct can give the condition this value.
+    #[must_use]
+    pub fn may_be(&self, value: bool, facts: &Facts<'_>) -> bool {
+        trees(&self.0).next().map_or(value, |tree| may_be(value, tree, facts))
+    }
+
     /// Returns whether the condition reads one of these inputs.
     #[must_use]
     pub fn reads(&self, fields: &[NumberField]) -> bool {
@@ -292,6 +298,16 @@ fn holds((root, below): (&Node, &[Node]), facts: &Facts<'_>) -> bool {
         }
         Node::Group(name) => facts.groups.binary_search_by(|group| group.as_str().cmp(name)).is_ok(),
         Node::Within(prefixes) => facts.is_within(prefixes),
+    }
+}
+
+fn may_be(value: bool, (root, below): (&Node, &[Node]), facts: &Facts<'_>) -> bool {
+    match (root, value) {
+        (Node::All(_), true) | (Node::Any(_), false) => trees(below).all(|tree| may_be(value, tree, facts)),
+        (Node::All(_) | Node::Any(_), _) => trees(below).any(|tree| may_be(value, tree, facts)),
+        (Node::Not(_), _) => trees(below).any(|tree| may_be(!value, tree, facts)),
+        (Node::Number((NumberField::Score | NumberField::Producers | NumberField::Conduct, ..)), _) => true,
+        _ => holds((root, below), facts) == value,
     }
 }
 

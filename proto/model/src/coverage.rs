@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use cybermesh_proto::Height;
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::message::{Enforcement, EnforcementFailure};
+use cybermesh_proto::reader::is_pseudonym;
 use cybermesh_proto::scope::prefixes;
 
 use crate::rows::{AgentRow, RuleAction, RuleRow};
@@ -25,7 +26,7 @@ pub enum Coverage<'a> {
     Failed(&'a EnforcementFailure),
     /// The agent has this many failures, and has not named all of them.
     Uncertain(u32),
-    /// No output of the agent takes subjects of this kind.
+    /// No output of the agent takes subjects of this kind, or the subject is a pseudonym, which matches no login.
     NoOutput,
     /// The host has paused all blocks until this time, in ms.
     Paused(u64),
@@ -104,7 +105,7 @@ impl<'a> SubjectRules<'a> {
             Coverage::Pending
         } else if let Some(failure) = signed.failures.iter().find(concerns) {
             Coverage::Failed(failure)
-        } else if !signed.kinds.contains(&subject.kind) {
+        } else if !signed.kinds.contains(&subject.kind) || is_pseudonym(subject.value.as_str()) {
             Coverage::NoOutput
         } else if u64::from(signed.failed) > signed.failures.len() as u64 {
             Coverage::Uncertain(signed.failed)

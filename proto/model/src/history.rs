@@ -12,7 +12,7 @@ numbered! {
     ChangeKind {
         /// A rule began.
         Made = 1 "made",
-        /// A rule replaced one with the same subject, scope, action and origin.
+        /// A rule replaced one with the same subject, scope, action, origin and list.
         Renewed = 2 "renewed",
         /// A pending rule began.
         Proposed = 3 "proposed",

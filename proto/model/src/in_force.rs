@@ -8,9 +8,9 @@ use cybermesh_proto::access::ALL_TENANTS;
 
 use crate::condition::Facts;
 use crate::counter::CounterId;
-use crate::policy::{Action, Clause, Per, Policy, PolicyId, Quota};
+use crate::policy::{Action, Clause, Partner, Per, Policy, PolicyId, Quota};
 use crate::protected::Protected;
-use crate::rows::{Account, Mode, Policies, Revision, Space, keys, read};
+use crate::rows::{Account, Mode, Origin, Policies, Revision, RuleRow, Space, keys, read};
 use crate::subject::Subject;
 use crate::view::{View, ViewError};
 
@@ -124,6 +124,42 @@ impl InForce {
             found.extend(clauses.map(|clause| (clause.clone(), running.denial(clause))));
         }
         found
+    }
+
+    /// Returns whether a rule blocks a subject that it must not. Only an operator may pass over `never_block`.
+    #[must_use]
+    pub fn forbids(&self, rule: &RuleRow) -> bool {
+        match rule.origin {
+            _ if !rule.action.blocks() => false,
+            Origin::Requested => self.protects(&rule.subject),
+            Origin::Policy | Origin::List | Origin::Shared => self.spares(&rule.subject),
+        }
+    }
+
+    /// Returns the tenants to which this tenant offers its blocks.
+    pub fn receivers(&self) -> impl Iterator<Item = &Partner> {
+        self.by_precedence().flat_map(|policy| &policy.share_with)
+    }
+
+    /// Returns whether an enabled `ignore` matches a finding, and no other clause can use it, not even a shadow's.
+    #[must_use]
+    pub fn only_ignores(&self, facts: &Facts<'_>) -> bool {
+        let mut is_ignored = false;
+        for running in &self.policies {
+            for clause in &running.policy().clauses {
+                let may_match = clause.partners.is_empty()
+                    && clause.condition.may_be(true, facts)
+                    && clause.require.as_ref().is_none_or(|require| require.may_be(false, facts));
+                // A clause that reads the score makes no rule of an ignored event.
+                let is_skipped = clause.action.has_trigger() && clause.reads_score();
+                if clause.action == Action::Ignore {
+                    is_ignored |= may_match && running.is_enabled();
+                } else if may_match && !is_skipped {
+                    return false;
+                }
+            }
+        }
+        is_ignored
     }
 
     /// Returns the tenant's weight in the mempool.

@@ -23,6 +23,12 @@ pub const COUNT_MAX: u8 = 100;
 /// The new automatic rules of a policy in an hour, for each key and family, unless the policy sets `max_blocks`.
 pub const MAX_BLOCKS_DEFAULT: u32 = 1000;
 
+/// A tenant offers its blocks to at most 16 tenants, and a clause takes those of as many.
+pub const PARTNERS_MAX: usize = 16;
+
+/// The name of a tenant that gives or takes offers.
+pub type Partner = Text<NAME_BYTES_MAX>;
+
 const SECOND_MS: u64 = 1000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
 /// A day, in ms.
@@ -101,6 +107,8 @@ pub struct Policy {
     pub quotas: Vec<Quota>,
     /// The tenant's share of a full mempool, if the policy sets it.
     pub weight: Option<u8>,
+    /// The tenants that get an offer for each block of an address in this tenant, ascending.
+    pub share_with: Vec<Partner>,
 }
 
 /// One entry of a policy's `rules`.
@@ -118,6 +126,8 @@ pub struct Clause {
     pub trigger: Option<Trigger>,
     /// The text for the dead letter of a denied event.
     pub message: String,
+    /// The tenants whose offers the clause counts instead of events, ascending.
+    pub partners: Vec<Partner>,
 }
 
 /// Says after how many matches a subject gets a rule, and for how long.
@@ -224,6 +234,7 @@ impl Policy {
             clauses: Vec::new(),
             quotas: Vec::new(),
             weight: None,
+            share_with: Vec::new(),
         }
     }
 
@@ -246,6 +257,7 @@ impl Policy {
             tenant == ALL_TENANTS || self.protected.is_empty(),
             "only a policy of `*` has `protected`",
         )?;
+        self.check_partners(&self.share_with).map_err(at("share_with", None))?;
         self.propose_if.iter().try_for_each(Condition::check).map_err(at("propose_if", None))?;
         for (name, list) in [("protected", &self.protected), ("never_block", &self.never_block)] {
             for (index, subject) in list.iter().enumerate() {
@@ -262,9 +274,21 @@ impl Policy {
         for (index, clause) in self.clauses.iter().enumerate() {
             let is_new = self.clauses.iter().take(index).all(|earlier| earlier.name != clause.name);
             let checked = demand(is_new, "two clauses have this name").and_then(|()| clause.check());
-            checked.map_err(at("rules", Some(index)))?;
+            checked.and_then(|()| self.check_partners(&clause.partners)).map_err(at("rules", Some(index)))?;
         }
         Ok(())
+    }
+
+    fn check_partners(&self, partners: &[Partner]) -> Result<(), &'static str> {
+        let is_own = self.id.tenant.as_str() != ALL_TENANTS;
+        demand(
+            is_own || partners.is_empty(),
+            "a policy of `*` has no `partners` and no `share_with`; each tenant consents in a policy of its own",
+        )?;
+        let are_others = partners.iter().all(|name| is_tenant(name.as_str()) && *name != self.id.tenant);
+        demand(are_others, "partners are the names of other tenants")?;
+        demand(partners.is_sorted_by(Text::lt), "partners are named once each")?;
+        demand(partners.len() <= PARTNERS_MAX, "a list has at most 16 partners")
     }
 
     fn nodes(&self) -> impl Iterator<Item = &Node> {
@@ -298,6 +322,12 @@ pub fn check_totals(policies: &[&Policy]) -> Result<(), Invalid> {
         (nodes().count(), 1024, "the conditions of a tenant have at most 1,024 tests and operators"),
         (lookups.count(), 256, "the conditions of a tenant have at most 256 tests of strings and addresses"),
         (searches, 16, "the conditions of a tenant call `contains` at most 16 times"),
+        (sum(|policy| policy.share_with.len()), PARTNERS_MAX, "a tenant shares with at most 16 tenants"),
+        (
+            clauses().filter(|clause| clause.counts_offers()).count(),
+            4,
+            "at most 4 clauses of a tenant have `partners`",
+        ),
         (hashes, 16, "at most 16 clauses of a tenant have `distinct`"),
         (entries, 4096, "the lists of a tenant have at most 4,096 entries"),
         (counts.sum(), 400, "the `count`s of a tenant add up to at most 400"),
@@ -318,7 +348,15 @@ impl Clause {
     /// Returns whether the condition holds and the requirement does not.
     #[must_use]
     pub fn matches(&self, facts: &Facts<'_>) -> bool {
-        self.condition.holds(facts) && !self.require.as_ref().is_some_and(|require| require.holds(facts))
+        !self.counts_offers()
+            && self.condition.holds(facts)
+            && !self.require.as_ref().is_some_and(|require| require.holds(facts))
+    }
+
+    /// Returns whether the clause counts the offers of partners, and therefore matches no event.
+    #[must_use]
+    pub const fn counts_offers(&self) -> bool {
+        !self.partners.is_empty()
     }
 
     /// Returns whether the clause reads the subject's entries.
@@ -340,6 +378,9 @@ impl Clause {
         })?;
         demand(text_is_clean(&self.message, 0, VALUE_BYTES_MAX), "a message has at most 256 visible bytes")?;
         demand(self.message.is_empty() || self.action == Action::Deny, "only `deny` has a `message`")?;
+        if self.counts_offers() {
+            self.check_offers()?;
+        }
         let Some(Trigger { count, distinct, within_ms, for_ms }) = &self.trigger else {
             return demand(!self.action.has_trigger(), "this action needs `for`, such as `for: 10m`");
         };
@@ -354,6 +395,24 @@ impl Clause {
         distinct.iter().try_for_each(Operand::check)?;
         let is_valid = for_ms.iter().all(|time| (SECOND_MS..=30 * DAY_MS).contains(time));
         demand(is_valid && (1..=8).contains(&for_ms.len()), "`for` has 1 to 8 times between 1s and 30d")
+    }
+
+    fn check_offers(&self) -> Result<(), &'static str> {
+        demand(
+            matches!(self.action, Action::Block | Action::Propose),
+            "the `action` for `partners` is `block` or `propose`",
+        )?;
+        let Some(Trigger { count, distinct, for_ms, .. }) = &self.trigger else { return Ok(()) };
+        let is_plain = self.condition.0.is_empty() && self.require.is_none() && distinct.is_none();
+        demand(
+            is_plain,
+            "an offer is no event, so `condition`, `require` and `distinct` cannot stand beside `partners`",
+        )?;
+        demand(usize::from(*count) <= self.partners.len(), "`count` is at most the number of `partners`")?;
+        demand(
+            matches!(for_ms[..], [..=DAY_MS]),
+            "`for` is one time of at most 1d in a clause with `partners`",
+        )
     }
 }
 

@@ -13,8 +13,8 @@ use crate::subject::{Kind, Net, Subject};
 
 /// IPv4 prefixes shorter than this length are protected.
 const IPV4_LENGTH_MIN: u8 = 8;
-/// IPv6 prefixes shorter than this length are protected.
-const IPV6_LENGTH_MIN: u8 = 32;
+/// IPv6 prefixes shorter than this length are protected. Threat feeds list whole allocations, such as a /29.
+const IPV6_LENGTH_MIN: u8 = 24;
 
 /// The unspecified, loopback, link-local, multicast and broadcast addresses.
 const ALWAYS: [&str; 9] = [
@@ -92,11 +92,15 @@ impl Protected {
             || self.lists(subject)
     }
 
-    /// Returns whether the subject is in the list, or shares an address with an entry.
+    /// Returns whether the subject is in the list, or shares an address or a name with an entry.
     pub fn lists(&self, subject: &Subject) -> bool {
         match subject.net() {
             Some(net) => equivalents(net).into_iter().any(|net| self.overlaps(net)),
-            None => self.exact.binary_search(subject).is_ok(),
+            None if subject.is_wildcard() => self.exact.iter().any(|listed| listed.overlaps(subject)),
+            None => {
+                self.exact.binary_search(subject).is_ok()
+                    || subject.wildcards().any(|wildcard| self.exact.binary_search(&wildcard).is_ok())
+            }
         }
     }
 
@@ -135,6 +139,11 @@ fn ipv4(net: Net) -> Option<Net4> {
 fn equivalents(net: Net) -> Vec<Net> {
     ipv4(net)
         .map_or_else(|| vec![net], |ipv4| EMBEDDINGS.iter().map(|embedding| embedding.embed(ipv4)).collect())
+}
+
+/// Returns the length of an IPv4 prefix, in any of its notations.
+pub fn ipv4_length(net: Net) -> Option<u8> {
+    ipv4(net).map(|ipv4| ipv4.length)
 }
 
 /// Returns whether a subject is a prefix that is shorter than these lengths, in any of its notations.

@@ -50,6 +50,8 @@ pub struct SubjectRow {
     pub counts_from_ms: u64,
     /// The counters of clauses, ascending by id. The bounds of policies limit them.
     pub counters: Vec<Counter>,
+    /// Whether a restricted event has changed an entry or a counter. The subject's rules then make no offer.
+    pub is_restricted: bool,
 }
 
 /// Returns the initial weight of a finding. All values are in basis points.

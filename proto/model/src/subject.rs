@@ -31,7 +31,7 @@ pub enum Kind {
     Ip,
     /// A prefix of more than one address.
     Cidr,
-    /// A host name in DNS syntax.
+    /// A host name in DNS syntax, or `*.` and a domain for all names below it.
     Host,
     /// A person's account.
     User,
@@ -127,10 +127,53 @@ impl Subject {
         Self { kind: Text::of_bytes(b"rules"), value: Text::of_bytes(b"automatic") }
     }
 
-    /// Returns whether two subjects are equal, or share an address.
+    /// Returns whether two subjects are equal, or share an address or a name.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
-        self == other || self.net().zip(other.net()).is_some_and(|(one, other)| one.overlaps(other))
+        match self.net().zip(other.net()) {
+            Some((own, other)) => own.overlaps(other),
+            None => self.encloses(other) || other.encloses(self),
+        }
+    }
+
+    /// Returns whether `other` is this subject, or lies in this prefix or below this wildcard.
+    #[must_use]
+    pub fn encloses(&self, other: &Self) -> bool {
+        if self.is_wildcard() {
+            return other.kind() == Kind::Host
+                && other.value.as_str().ends_with(self.value.as_str().trim_start_matches('*'));
+        }
+        self == other || self.net().zip(other.net()).is_some_and(|(own, other)| own.encloses(other))
+    }
+
+    /// Returns whether the subject stands for all names below a domain.
+    #[must_use]
+    pub fn is_wildcard(&self) -> bool {
+        self.value.as_str().starts_with("*.") && self.kind() == Kind::Host
+    }
+
+    /// Returns the other wildcards that enclose a host, from longest to shortest.
+    pub fn wildcards(&self) -> impl Iterator<Item = Self> {
+        let name = if self.kind() == Kind::Host { self.value.as_str().trim_start_matches("*.") } else { "" };
+        name.match_indices('.').filter_map(|(dot, _)| parse_host(&format!("*{}", name.get(dot..)?)))
+    }
+
+    /// Returns the subject under which presets report an attacker. An IPv6 host can take any address of its /64.
+    #[must_use]
+    pub fn of_attacker(&self) -> Self {
+        match self.net() {
+            // Outside 2000::/3, and in Teredo, strangers share a /64.
+            Some(net) if net.length == 128 && net.bits >> 125 == 1 && net.bits >> 96 != 0x2001_0000 => {
+                Self::of(Net::new(net.bits, 64)).unwrap_or_else(|| self.clone())
+            }
+            _ => self.clone(),
+        }
+    }
+
+    /// Returns whether a search for this subject finds `other`: the subject itself, or the /64 of an IPv6 address.
+    #[must_use]
+    pub fn finds(&self, other: &Self) -> bool {
+        self == other || other.kind() == Kind::Cidr && self.of_attacker() == *other
     }
 
     /// Returns the subject's kind.
@@ -272,7 +315,9 @@ fn parse_host(text: &str) -> Option<Subject> {
     if let Some(address) = Net::parse_address(&text) {
         return Subject::of(address);
     }
-    let fits = text.len() <= HOST_BYTES_MAX && text.split('.').all(is_label);
+    // A wildcard needs two more labels, so that no rule covers a top-level domain.
+    let name = text.strip_prefix("*.").filter(|domain| domain.contains('.')).unwrap_or(&text);
+    let fits = text.len() <= HOST_BYTES_MAX && name.split('.').all(is_label);
     // Resolvers treat a name with a numeric last label as an IPv4 address, in notations that this parser does
     // not support.
     let last = text.rsplit('.').next().unwrap_or_default();

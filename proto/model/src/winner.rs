@@ -10,22 +10,18 @@ use cybermesh_proto::scope::binds;
 use crate::rows::{Origin, RuleAction, RuleRow};
 use crate::subject::Subject;
 
-/// Returns whether a rule matters for `subject`: it names the subject or an enclosing address prefix, or it is a kill
+/// Returns whether a rule matters for `subject`: it names the subject or an enclosing prefix or wildcard, or it is a kill
 /// switch. An IPv6 prefix such as `::/0` encloses no IPv4 address.
 #[must_use]
 pub fn matches(rule: &RuleRow, subject: &Subject) -> bool {
-    let encloses = match rule.subject.net().zip(subject.net()) {
-        Some((own, other)) => own.encloses(other),
-        None => rule.subject == *subject,
-    };
-    encloses || rule.action == RuleAction::Suspend
+    rule.subject.encloses(subject) || rule.action == RuleAction::Suspend
 }
 
 /// Returns the rules that bind `path` at `now_ms`, strongest first. If all `rules` [match](matches()) one subject, the
 /// first rule wins.
 ///
 /// A path is bound by `*` and by each of its prefixes. Without a path, the rules of every scope count. A kill switch
-/// is not part of the result, and keeps out the automatic rules: all of them if it binds `path`, and without a path
+/// is not part of the result, and keeps out automatic rules and deny lists: all of them if it binds `path`, and without a path
 /// those of the scopes that it binds. An expired rule never counts, although the state can still contain it: a block
 /// lifts a limited number of rules.
 pub fn ranked<'a>(
@@ -49,12 +45,18 @@ fn rank<'a>(
         rules.filter(counts).partition(|rule| rule.action == RuleAction::Suspend);
     ranked.retain(|rule| {
         let bound = path.unwrap_or(rule.scope.as_str());
-        rule.origin == Origin::Requested || !switches.iter().any(|switch| binds(switch.scope.as_str(), bound))
+        rule.origin == Origin::Requested
+            || rule.is_listed_allow()
+            || !switches.iter().any(|switch| binds(switch.scope.as_str(), bound))
     });
+
+    // No priority could lose to every deny of an operator, and yet beat every automatic rule.
+    let is_allow_listed = ranked.iter().any(|rule| rule.is_listed_allow());
     ranked.sort_by_key(|&rule| {
-        let rank = (strength(rule.priority.into(), rule.action), rule.expires_ms);
+        let tier = (is_allow_listed && rule.origin == Origin::Requested, rule.is_listed_allow());
+        let rank = (tier, strength(rule.priority.into(), rule.action), rule.expires_ms);
         // Rules of equal rank have the same effect. The other fields only make all readers name the same rule.
-        (Reverse(rank), &rule.subject, &rule.scope, rule.origin)
+        (Reverse(rank), &rule.subject, &rule.scope, rule.origin, &rule.list)
     });
     ranked
 }
@@ -63,6 +65,7 @@ fn rank<'a>(
 #[must_use]
 pub fn overrides(rule: &RuleRow, priority: u32, action: RuleAction) -> bool {
     rule.action != action
+        && !rule.is_listed_allow()
         && action != RuleAction::Suspend
         && strength(rule.priority.into(), rule.action) > strength(priority, action)
 }

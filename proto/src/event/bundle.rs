@@ -12,7 +12,7 @@ use super::encoding::{BUNDLE, EVENTS_FIELD, count, values};
 use super::seal::{Nonce, Seal, check_event_count, check_signature_count, leaf_in_bundle, signing_bytes};
 use super::signed::{Origin, Paths, SignedEvent};
 use crate::domain::Domain;
-use crate::event_type::{AGENT_ENFORCED, AGENT_ENROL};
+use crate::event_type::is_unnumbered;
 use crate::hash::tagged;
 use crate::limits::{BUNDLE_BYTES_MAX, BUNDLE_EVENTS_MAX, NONCE_BYTES};
 use crate::merkle::root_of;
@@ -122,8 +122,8 @@ fn decode_next(bytes: Bytes, previous: Option<&BareEvent>) -> Result<BareEvent, 
         previous.seq.checked_add(1) == Some(event.seq),
         "the sequence number does not follow the previous one",
     )?;
-    let is_of_agent = |event: &pb::Event| [AGENT_ENROL, AGENT_ENFORCED].contains(&event.r#type.as_str());
-    rule(!is_of_agent(event) && !is_of_agent(previous), "the event of an agent needs a bundle of its own")?;
+    let may_share = !is_unnumbered(&event.r#type) && !is_unnumbered(&previous.r#type);
+    rule(may_share, "the event of an agent or a source needs a bundle of its own")?;
     Ok(decoded)
 }
 

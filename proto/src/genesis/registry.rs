@@ -3,7 +3,7 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::event::Demand;
-use crate::event_type::{AGENT_ENFORCED, AGENT_ENROL, is_covered, is_type_pattern};
+use crate::event_type::{AGENT_ENFORCED, AGENT_ENROL, is_type_pattern, may_sign};
 use crate::keys::KeyList;
 use crate::limits::{EVENT_TEXT_MAX, GROUPS_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
 use crate::refusal::ensure;
@@ -72,7 +72,7 @@ impl RegisteredKey {
     /// Returns whether the key may sign events of this type.
     #[must_use]
     pub fn allows(&self, event_type: &str) -> bool {
-        is_covered(self.types.iter().map(Text::as_str), event_type)
+        may_sign(self.types.iter().map(Text::as_str), event_type)
     }
 
     pub(super) fn check(&self) -> Result<(), Refusal> {

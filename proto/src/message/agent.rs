@@ -1,5 +1,6 @@
-//! The events and the login of agents. `cybermesh/event/v1/agent.proto` describes the fields.
+//! The events and the login of agents, and the reports of sources. `cybermesh/event/v1/agent.proto` describes the fields.
 
+use prost::Message as _;
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::pb::event::v1 as pb;
@@ -7,20 +8,22 @@ use super::{StrictCodes, decode_strict, name_is_valid, number_is_valid, value_is
 use crate::access::is_short_name;
 use crate::domain::Domain;
 use crate::event::kind_is_valid;
-use crate::event_type::AGENT_ENROL;
+use crate::event_type::{AGENT_ENROL, SOURCE_REPORT};
 use crate::hash::sha256;
 use crate::keys::{KeyList, SignatureCheck};
 use crate::limits::VALUE_BYTES_MAX;
 use crate::pae::pae;
 use crate::refusal::ensure;
-use crate::scope::{Scope, is_agent_path, tenant_of};
+use crate::scope::{Scope, is_agent_path, is_source_name, tenant_of};
 use crate::wire::{List, Text, decode_canonical};
 use crate::{ChainId, Code, Digest, Height, Kid, Refusal};
 
-/// The media type of both payloads.
+/// The media type of all three payloads.
 pub const AGENT_PAYLOAD_TYPE: &str = "application/vnd.cybermesh.agent.v1+protobuf";
-/// The kind of the subject of both events.
+/// The kind of the subject of an agent's events.
 pub const AGENT_KIND: &str = "agent";
+/// The kind of the subject of a report.
+const SOURCE_KIND: &str = "source";
 /// An event or a login has at most 16 KiB, which fit an ML-DSA-87 key, its signature and all attributes.
 pub const AGENT_EVENT_BYTES_MAX: usize = 16 * 1024;
 /// One ticket enrols at most 4,096 agents, because one transaction can remove all of them.
@@ -107,15 +110,19 @@ fn list<M, T, const MAX: usize>(items: &[M], read: impl Fn(&M) -> Option<T>) -> 
     List::new(items.iter().map(read).collect::<Option<_>>()?)
 }
 
+fn check_envelope(event: &pb::Event) -> Result<(), Refusal> {
+    field(event.content_type == AGENT_PAYLOAD_TYPE && event.encryption.is_none(), "content_type")?;
+    field((event.stream, event.seq, event.severity_id) == (0, 1, 0), "stream, seq and severity_id")?;
+    field(event.custody.is_empty(), "custody")
+}
+
 impl AgentEvent {
     /// Checks an event of one of the two types, and returns the agent's path with the content.
     pub fn read(event: &pb::Event) -> Result<(Scope, Self), Refusal> {
         let path = event.entity_value.as_str();
         field(event.entity_kind == AGENT_KIND, "entity_kind")?;
         field(is_agent_path(path) && tenant_of(path) == event.tenant, "entity_value")?;
-        field(event.content_type == AGENT_PAYLOAD_TYPE && event.encryption.is_none(), "content_type")?;
-        field((event.stream, event.seq, event.severity_id) == (0, 1, 0), "stream, seq and severity_id")?;
-        field(event.custody.is_empty(), "custody")?;
+        check_envelope(event)?;
         let payload = event.payload.clone();
         let content = if event.r#type == AGENT_ENROL {
             Self::Enrol(Enrolment::read(decode_strict(payload, AGENT_EVENT_BYTES_MAX, &CODES)?)?)
@@ -153,6 +160,33 @@ pub fn agent_event(
         payload: payload.into(),
         ..pb::Event::default()
     }
+}
+
+/// Returns the unsigned report of the source `name`, which is `HOST/SOURCE`.
+#[must_use]
+pub fn source_event(
+    network: &str,
+    tenant: &str,
+    signer: Kid,
+    name: &str,
+    now_ms: u64,
+    report: &pb::SourceReport,
+) -> pb::Event {
+    let event = agent_event(SOURCE_REPORT, network, signer, name, now_ms, report.encode_to_vec());
+    pb::Event { tenant: tenant.into(), entity_kind: SOURCE_KIND.into(), ..event }
+}
+
+/// Checks an event of the type `Source.Report.v1` on `chain`, and returns its payload.
+pub fn source_report(event: &pb::Event, chain: ChainId) -> Result<pb::SourceReport, Refusal> {
+    field(event.entity_kind == SOURCE_KIND, "entity_kind")?;
+    field(is_source_name(&event.entity_value), "entity_value")?;
+    check_envelope(event)?;
+
+    let report: pb::SourceReport = decode_strict(event.payload.clone(), AGENT_EVENT_BYTES_MAX, &CODES)?;
+    field(Digest::from_slice(&report.chain) == Some(chain.0), "chain")?;
+    let numbers = [report.read, report.filtered, report.refused, report.dropped, report.unread_age_ms];
+    field(numbers.into_iter().all(number_is_valid), "a count or the age")?;
+    Ok(report)
 }
 
 impl Enrolment {

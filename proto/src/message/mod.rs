@@ -13,7 +13,7 @@ mod strict;
 pub use agent::{
     AGENT_EVENT_BYTES_MAX, AGENT_KIND, AGENT_PAYLOAD_TYPE, ATTRIBUTES_MAX, AgentEvent, Attributes,
     Enforcement, EnforcementFailure, Enrolment, FAILURES_MAX, REASON_BYTES_MAX, TICKET_AGENTS_MAX,
-    agent_event, agent_login, login_signing_bytes,
+    agent_event, agent_login, login_signing_bytes, source_event, source_report,
 };
 pub use governance::{Administrators, SignedGovernance};
 pub use record::{check_in_outbox, check_record, leaf_from_bytes, outbox_leaf_hash, record_from_bytes};

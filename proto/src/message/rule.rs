@@ -3,9 +3,9 @@
 use super::pb::control::v1::{RuleCause, RuleEnding, RuleRecord};
 use super::pb::event::v1::{RuleAction, RuleRequest};
 use super::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
-use crate::limits::{RULE_REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::limits::{LIST_NAME_BYTES_MAX, RULE_REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::refusal::ensure;
-use crate::scope::is_scope;
+use crate::scope::{is_scope, is_short_name};
 use crate::{Code, Refusal};
 
 /// Media type of the payload.
@@ -22,9 +22,16 @@ pub fn rule_request(bytes: &[u8], lift: bool) -> Result<RuleRequest, Refusal> {
     let request: RuleRequest = decode_strict(bytes, RULE_REQUEST_BYTES_MAX, &CODES)?;
     let field = |valid: bool, name: &'static str| ensure(valid, Code::RuleRequest, || name.into());
     field(request.scope.is_empty() || is_scope(&request.scope), "scope")?;
-    field(request.priority <= PRIORITY_MAX, "priority")?;
-    field((request.ttl_ms == 0) == lift && number_is_valid(request.ttl_ms), "ttl_ms")?;
-    field(text_is_clean(&request.reason, 1, VALUE_BYTES_MAX), "reason")?;
+    if request.list.is_empty() {
+        field(request.priority <= PRIORITY_MAX, "priority")?;
+        field((request.ttl_ms == 0) == lift, "ttl_ms")?;
+        field(text_is_clean(&request.reason, 1, VALUE_BYTES_MAX), "reason")?;
+    } else {
+        field(is_short_name(&request.list) && request.list.len() <= LIST_NAME_BYTES_MAX, "list")?;
+        field(request.priority == 0, "priority")?;
+        field(request.reason.is_empty(), "reason")?;
+    }
+    field(number_is_valid(request.ttl_ms), "ttl_ms")?;
     let action = RuleAction::try_from(request.action);
     field(action.is_ok_and(|action| (action == RuleAction::Unspecified) != lift), "action")?;
     field(matches!(request.pending.len(), 0 | 32), "pending")?;
@@ -36,6 +43,10 @@ impl RuleCause {
     #[must_use]
     pub fn describe_offence(&self) -> String {
         let Self { clause, count, offence, score_bp, producers, .. } = self;
+        if !self.partners.is_empty() {
+            return format!("clause {clause}: blocked by {}", self.partners.join(", "));
+        }
+
         let seconds = self.span_ms.div_ceil(1000);
         let counted = match count {
             1 => "1 event".into(),
@@ -69,6 +80,8 @@ impl RuleEnding {
             Self::Spared => Some("protected or never_block lists the subject"),
             Self::StolenKey => Some("a key behind it was revoked as stolen"),
             Self::ClauseGone => Some("its clause is no longer in force"),
+            Self::Withdrawn => Some("a partner's offer no longer counts"),
+            Self::Unlisted => Some("its list no longer has it"),
         }
     }
 }
@@ -80,6 +93,7 @@ impl RuleRecord {
         match (self.ending().describe(), &self.cause) {
             (Some(ending), _) => ending.into(),
             (None, Some(cause)) if self.reason.is_empty() => cause.describe(),
+            (None, _) if !self.list.is_empty() => format!("list {}", self.list),
             (None, _) => self.reason.clone(),
         }
     }

@@ -15,6 +15,8 @@ from effects_tests import (
     automatic,
     findings,
     kinds,
+    lists,
+    partners,
     requested,
     rights,
     specification,
@@ -27,7 +29,7 @@ from effects_tests import (
 )
 
 MODULES = kinds, windows, findings, subjects, verdicts, automatic, requested, tenants, rights, agents
-MODULES += versions, specification, traces
+MODULES += lists, partners, versions, specification, traces
 
 
 def cases(module):

@@ -70,7 +70,7 @@ export const tests = {
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await cluster.ask('rule', 'suspend', '--scope', SCOPE, '--ttl', '1h', '--reason', 'false alarms');
     await tab.visitUntil('/rules', /A kill switch stands\./);
-    await tab.shows(`The agents of path ${SCOPE} ignore automatic rules until`, 'false alarms');
+    await tab.shows(`The agents of path ${SCOPE} ignore automatic rules and deny lists until`, 'false alarms');
     assert.match(await row(tab, ATTACKER).innerText(), /suspended for acme\/pop/);
     assert.doesNotMatch(await row(tab, SOURCE).innerText(), /suspended/);
     await row(tab, ATTACKER).getByRole('link', { name: 'coverage' }).click();

@@ -162,6 +162,19 @@ export const tests = {
     assert.match(await cell(tab, 'edge-2', 'Last event'), / UTC$/);
   },
 
+  async 'a detector with recent events and a dead source is not shown as alive'() {
+    const { proxy, tab } = await open('/health');
+    const report = { reported_at: new Date().toISOString(), read: 207, filtered: 207, refused: 0, dropped: 0, unread_age_ms: 0 };
+    proxy.rewrite = ({ path, json }) => {
+      if (!path.startsWith('/v1/detectors')) return;
+      json.detectors.find(({ name }) => name === 'edge-2').sources = [{ ...report, name: 'web-1/sshd', state: 'healthy' }, { ...report, name: 'web-1/zeek', state: 'stale' }];
+    };
+    await tab.visit('/detectors');
+    const states = rows(tab).filter({ hasText: 'edge-2' }).locator('td[data-label=State]');
+    assert.deepEqual(await states.allInnerTexts(), ['stale', 'healthy', 'stale']);
+    assert.equal(await cell(tab, 'web-1/zeek', 'Filtered'), '207');
+  },
+
   async 'the audit page names an analyst only with a proof, and finds a refusal'() {
     const { cluster, proxy, tab } = await open('/audit');
     const details = () => rows(tab).filter({ hasText: 'verdict: false positive' }).first().locator('td[data-label=Details]');

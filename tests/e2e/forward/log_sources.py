@@ -9,6 +9,7 @@ import time
 from base64 import b64decode
 from pathlib import Path
 from secrets import token_hex
+from uuid import uuid4
 
 from forwarder import Logged, Setup, dead_letters_in
 from sources import applied_numbers, new_gateway
@@ -144,11 +145,11 @@ def gateway_behind(setup: Setup) -> str:
     return "warned at each rotation without a quorum, read two deleted files, reported a file lost while down"
 
 
-def _journald(setup: Setup, folder: Path) -> Process:
+def _journald(setup: Setup, folder: Path, before: str = "true") -> Process:
     """Returns a journal of its own, whose socket and files lie below `folder/run`."""
-    (folder / "run").mkdir()
+    (folder / "run").mkdir(exist_ok=True)
     (folder / "id").write_text("0123456789abcdef" * 2 + "\n")
-    script = "mount --bind run /run && mount --bind id /etc/machine-id && exec /lib/systemd/systemd-journald"
+    script = f"{before} && mount --bind run /run && mount --bind id /etc/machine-id && exec /lib/systemd/systemd-journald"
     return Process(setup.logs / f"{folder.name}d.log", ["unshare", "--map-root-user", "--mount", "sh", "-c", script], cwd=folder)
 
 
@@ -223,3 +224,41 @@ def gateway_journal(setup: Setup) -> str:
     assert_same_list(numbers, list(range(kills * size + 1)), "numbers in the events")
     assert_equal(gateway.logged("gateway_lines_lost"), [], "warnings")
     return f"{len(numbers)} entries, {kills} kills, one rotation: one event each"
+
+
+def gateway_reboot(setup: Setup) -> str:
+    """The entries that a stopped gateway has left unread become events after a reboot. An empty journal causes a warning."""
+    kind, folder = "Scan.Rebooted.v1", setup.folder("reboot")
+    events, state, address = Events(setup, kind), folder / "state", folder / "run/systemd/journal/socket"
+    directory = f"--directory={folder}/run/log/journal"
+    source = f'journal = ["{directory}", "SYSLOG_IDENTIFIER=detector"]\nstate = "{state}"\nbegin = "oldest"\npatterns = ["^(?<ip>.*)$"]'
+    gateway = new_gateway(setup, "gateway-1", "-reboot", 5, source=source, kind=kind)
+
+    def write(ip: str, program: str = "detector") -> None:
+        until("the journal's socket", address.exists)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.sendto(f"SYSLOG_IDENTIFIER={program}\nMESSAGE={ip}\n".encode(), str(address))
+        until("the entry", lambda: ip in run(["journalctl", directory], codes=(0, 1)))
+
+    (folder / "run/log/journal").mkdir(parents=True, exist_ok=True)
+    with gateway:
+        gateway.until("a warning about the empty journal", lambda: "shows no entry" in gateway.log.read_text())
+
+    (folder / "boot").write_text(f"{uuid4()}\n")
+    with _journald(setup, folder, "mount --bind boot /proc/sys/kernel/random/boot_id") as journald:
+        write("11.8.0.1")
+        with gateway:
+            events.wait_for(gateway, 1)
+            _wait_until_finished(gateway, state)
+        write("11.8.0.2")
+        journald.stop(signal.SIGTERM)
+    address.unlink(missing_ok=True)
+    with _journald(setup, folder):
+        write("11.8.0.9", "another")
+        with gateway:
+            events.wait_for(gateway, 2)
+            write("11.8.0.3")
+            events.wait_for(gateway, 3)
+    assert_equal([event["entity_value"] for event in events.found()], ["11.8.0.1", "11.8.0.2", "11.8.0.3"], "the subjects")
+    assert_equal(gateway.logged("gateway_lines_lost"), [], "warnings")
+    return "read the rest of the previous boot, and followed the new one"

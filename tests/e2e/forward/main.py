@@ -18,11 +18,13 @@ from pathlib import Path
 
 import archive
 import archive_validators
+import chat
 import delivery
 import envelopes
 import gateway_secrets
 import log_sources
 import persons
+import sensors
 import sources
 import traces
 from bench import bench
@@ -52,8 +54,11 @@ SUITES = {
         sources.gateway_group,
     ),
     "logs": (gateway_secrets.gateway_secrets, log_sources.gateway_behind, log_sources.gateway_file, persons.persons),
+    "chat": (chat.chat,),
+    "sensor-silence": (sensors.sensor_silence,),
+    "forged-flood": (sensors.forged_flood,),
     "traces": (traces.traces,),
-    "journal": (log_sources.gateway_journal, log_sources.gateway_journal_secrets),
+    "journal": (log_sources.gateway_journal, log_sources.gateway_reboot, log_sources.gateway_journal_secrets),
     "aws": (envelopes.qsl, envelopes.fifo, delivery.rejections),
     "pruned": (delivery.pruned,),
     "speed": (bench,),

@@ -234,6 +234,8 @@ class Aws(Proxy):
 class Http(Proxy):
     """An endpoint that stores the lines of each path. A request that contains a text of `refused` gets that text's status."""
 
+    retry_after = 0
+
     def __init__(self, _folder: Path, _logs: Path, _tls: Path, stack: ExitStack):
         self.lines, self.refused, self.authorization = defaultdict(list), {}, {}
         endpoint = self
@@ -245,6 +247,7 @@ class Http(Proxy):
                 size = int(self.headers["content-length"])
                 body = self.rfile.read(size)
                 self.send_response(endpoint.receive(self.path, self.headers, body) if len(body) == size else 400)
+                self.send_header("retry-after", str(endpoint.retry_after))
                 self.send_header("content-length", "0")
                 self.end_headers()
 

@@ -32,7 +32,7 @@ from cybermesh.rules import follow_rules
 from cybermesh.saved import read_saved
 from cybermesh.announced import decode_value, encode_value
 from cybermesh.seqs import Seqs
-from cybermesh.winner import ALLOW, DENY, QUARANTINE, REQUESTED
+from cybermesh.winner import ALLOW, DENY, LIST, QUARANTINE, REQUESTED
 from support import KIT, ROOT, TIMEOUT_S, Process, assert_equal, run, run_checks
 
 VECTORS = ROOT / "proto" / "vectors" / "saved.json"
@@ -473,11 +473,12 @@ def the_agent_denies(settings: dict, folder: Path) -> None:
 
 
 def the_agent_blocks_a_quarantine(_settings: dict, folder: Path) -> None:
-    """Only an `allow` frees an address."""
-    common = {"scope": "acme", "origin": REQUESTED, "priority": 500, "expires_at_ms": 2**62}
+    """Only an `allow` frees an address. An allow list beats a deny list, but no operator."""
+    common = {"scope": "acme", "priority": 500, "expires_at_ms": 2**62, "list": ""}
+    rows = (1, REQUESTED, DENY), (2, REQUESTED, QUARANTINE), (3, REQUESTED, ALLOW), (1, LIST, ALLOW), (4, LIST, ALLOW), (4, LIST, DENY)
     rules = [
-        SimpleNamespace(action=action, subject=SimpleNamespace(kind="ip", value=f"203.0.113.{number}"), **common)
-        for number, action in enumerate((DENY, QUARANTINE, ALLOW), 1)
+        SimpleNamespace(origin=origin, action=action, subject=SimpleNamespace(kind="ip", value=f"203.0.113.{number}"), **common)
+        for number, origin, action in rows
     ]
     arguments = ["agent.py", "acme", str(folder / "blocked")]
     with patch("cybermesh.rules.follow_rules", return_value=[rules]), patch("sys.argv", arguments):

@@ -21,10 +21,10 @@ for name in "${packages[@]}"; do
 done
 
 : systemd finds no fault, and rates each service as confined.
-findings=$(systemd-analyze verify cybermesh{,-agent,-backup,@gateway,@forward,@bridge}.service cybermesh-backup.timer 2>&1 || echo failed)
+findings=$(systemd-analyze verify cybermesh{,-agent,-backup,@gateway,@forward,@bridge,-list@drop}.service cybermesh-{backup,list@drop}.timer 2>&1 || echo failed)
 [ -z "$findings" ]
 for unit in /usr/lib/systemd/system/cybermesh*.service; do systemd-analyze security --offline=true --threshold=30 "$unit" | tail -n 1; done
-id cybermesh{,-backup,-gateway,-forward,-bridge}
+id cybermesh{,-backup,-gateway,-forward,-bridge,-list}
 
 : The user of the node can make and open a home.
 echo 'four words for nodes' | install -o cybermesh -m 600 /dev/stdin /etc/cybermesh/passphrase

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cybermesh_client::Client;
 use cybermesh_proto::consensus::{Decision, ItemKind};
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
+use cybermesh_proto::event_type::is_unnumbered;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Class, Code, Digest};
 
@@ -124,8 +124,8 @@ impl ChainSummary {
             .map_err(|refusal| TestError::Violation(format!("a decided event does not decode: {refusal}")))?;
         let producer = event.producer().0;
         let event = event.event();
-        // The events of agents have neither a sequence number nor a record.
-        if [AGENT_ENROL, AGENT_ENFORCED].contains(&event.r#type.as_str()) {
+        // The events of agents and the reports of sources have neither a sequence number nor a record.
+        if is_unnumbered(&event.r#type) {
             return Ok(());
         }
         self.leaves.insert(Told { producer, seq: event.seq, height, outcome: leaf.outcome.into() });

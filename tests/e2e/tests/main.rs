@@ -313,6 +313,7 @@ fn agents() -> Vec<Trial> {
         scenario(&[Enforce], "refused-rule", async |plan| packets::refused_rule(&plan).await),
         scenario(&[Enforce, Timed], "nodes-down", async |plan| silence::nodes_down(&plan).await),
         scenario(&[Enforce, Timed], "stopped-agent", async |plan| silence::stopped_agent(&plan).await),
+        scenario(&[Enforce], "partners", async |plan| enforce::partners::run(&plan).await),
         scenario(&[Enforce], "isolation", async |plan| isolation::run(&plan).await),
         scenario(&[Enforce], "differential", async |plan| differential::run(plan.seed, size(10, 300)).await),
         scenario(&[Enforce, Stock, Timed], "bouncer", async |plan| stock::bouncer(&plan).await),
@@ -328,6 +329,9 @@ fn agents() -> Vec<Trial> {
         scenario(&[Enforce, Release, Timed, Long], "many-rules", async |plan| {
             benchmarks::many_rules(&plan, size(5000, 100_000), slack()).await
         }),
+        scenario(&[Enforce, Release, Timed, Long], "list-sync", async |plan| {
+            enforce::list_sync::run(&plan, size(5000, 50_000), slack()).await
+        }),
         scenario(&[Enforce, Release, Timed, Long], "fleet", async |plan| {
             fleet::run(&plan, size(50, 1000), slack()).await
         }),
@@ -342,7 +346,8 @@ fn detectors() -> Vec<Trial> {
     vec![
         scenario(&[Detectors], "suricata", async |plan| detectors::suricata(&plan).await),
         scenario(&[Detectors], "sshd", async |plan| detectors::sshd(&plan).await),
-        scenario(&[Detectors], "fail2ban", async |plan| detectors::fail2ban(&plan).await),
+        scenario(&[Detectors], "sshd-keys", async |plan| detectors::sshd_keys(&plan).await),
+        scenario(&[Detectors, Stock], "fail2ban", async |plan| enforce::fail2ban::run(&plan).await),
         scenario(&[Detectors], "crowdsec", async |plan| detectors::crowdsec(&plan).await),
     ]
 }

@@ -49,6 +49,11 @@ def verify_login(data: bytes, chain: bytes, key_list: KeyList):
 def _event_rules(event):
     yield "entity_kind", event.entity_kind == "agent"
     yield "entity_value", is_agent_path(event.entity_value) and tenant_of(event.entity_value) == event.tenant
+    yield from envelope_rules(event)
+
+
+def envelope_rules(event):
+    """Yields the rules that the events of agents share with the reports of sources."""
     yield "content_type", event.content_type == MEDIA_TYPE and event.encryption is None
     yield "stream, seq and severity_id", event.stream == 0 and event.seq == 1 and event.severity_id == 0
     yield "custody", not event.custody

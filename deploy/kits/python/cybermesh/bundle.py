@@ -9,7 +9,7 @@ import os
 
 from . import hashes, trees
 from .events import Seal, SignedEvent, chunks, decode_event, decode_wrapper, event_id, statement
-from .event_rules import ENFORCED, ENROL
+from .event_rules import UNNUMBERED
 from .limits import BUNDLE_BYTES_MAX, BUNDLE_EVENTS_MAX, NONCE_BYTES
 from .messages import BUNDLE, EVENT, SIGNED_EVENT
 from .protobuf import encode
@@ -74,5 +74,5 @@ def _check_sequence(previous, event) -> None:
     same = origin == (previous.network, previous.tenant, previous.producer, previous.stream)
     ensure(same, "event.bundle", "the network, tenant, producer or stream differs from that of the previous event")
     ensure(event.seq == previous.seq + 1, "event.bundle", "the sequence number does not follow the previous one")
-    shareable = previous.type not in (ENROL, ENFORCED) and event.type not in (ENROL, ENFORCED)
-    ensure(shareable, "event.bundle", "the event of an agent needs a bundle of its own")
+    shareable = previous.type not in UNNUMBERED and event.type not in UNNUMBERED
+    ensure(shareable, "event.bundle", "the event of an agent or a source needs a bundle of its own")

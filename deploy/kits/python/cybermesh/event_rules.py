@@ -20,7 +20,7 @@ TRACEPARENT_BYTES = 55
 ENCAPSULATION_BYTES = 1120
 TLP = range(6)
 # The two types of the events of agents.
-ENROL, ENFORCED = "Agent.Enrol.v1", "Agent.Enforced.v1"
+UNNUMBERED = ENROL, ENFORCED, REPORT = "Agent.Enrol.v1", "Agent.Enforced.v1", "Source.Report.v1"
 
 # The patterns use `\Z` because `$` allows a trailing newline, and `[0-9]` because `\d` matches non-ASCII digits.
 EVENT_TYPE = re.compile(r"[A-Z][A-Za-z0-9]*\.[A-Z][A-Za-z0-9]*\.v[1-9][0-9]{0,4}\Z")

@@ -348,6 +348,7 @@ RULE_CAUSE = Message(
     Field(9, "producers", UINT32),
     Field(10, "migrated", BOOL),
     Field(11, "keys", BYTES, repeated=True),
+    Field(12, "partners", STRING, repeated=True),
 )
 
 RULE_RECORD = Message(
@@ -367,6 +368,7 @@ RULE_RECORD = Message(
     Field(13, "nonce", BYTES),
     Field(14, "cause", MESSAGE, RULE_CAUSE),
     Field(15, "ending", ENUM),
+    Field(16, "list", STRING),
 )
 
 AGENT_RECORD = Message(
@@ -378,6 +380,7 @@ AGENT_RECORD = Message(
     Field(5, "row_key", BYTES),
     Field(6, "row_value", BYTES),
     Field(7, "nonce", BYTES),
+    Field(8, "is_source", BOOL),
 )
 
 

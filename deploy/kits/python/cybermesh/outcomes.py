@@ -76,6 +76,8 @@ OUTCOMES = {
     144: "agent.unknown",
     145: "agent.too_often",
     146: "agent.clock",
+    147: "source.too_many",
+    148: "source.unknown",
     150: "ticket.unknown",
     151: "ticket.scope",
     152: "ticket.used_up",

@@ -67,12 +67,13 @@ class Cause(Record):
         "migrated": Boolean(),
         "cited": U8,
         "keys": ListOf(HASH, 109),
-        "payer": HASH,
+        "payer": Maybe(HASH),
+        "partners": ListOf(Text(64), 16),
     }
 
     def as_message(self):
         """The same offence as a `RuleCause`."""
-        same = ("revision", "clause", "count", "offence", "distinct", "span_ms", "migrated")
+        same = ("revision", "clause", "count", "offence", "distinct", "span_ms", "migrated", "partners")
         score_bp, producers = self.score or (0, 0)
         return RULE_CAUSE.new(
             policy="/".join(self.policy),
@@ -100,6 +101,8 @@ class RuleRow(Record):
         "by": Maybe(HASH),
         "height": NUMBER,
         "cause": Maybe(Cause),
+        "list": Maybe(Text(32)),
+        "shareable": Boolean(),
     }
 
     def as_record(self, key: bytes):
@@ -109,6 +112,7 @@ class RuleRow(Record):
             subject=SUBJECT.new(kind=self.subject[0], value=self.subject[1]),
             reason=self.reason.decode("utf-8", "replace"),
             cause=None if self.cause is None else self.cause.as_message(),
+            list=self.list or "",
             row_key=key,
             row_value=self.encoded(),
             **{name: getattr(self, name) for name in same},

@@ -19,7 +19,7 @@ from .access import (
 )
 from .consensus import Decision, Validator
 from .events import SignedEvent, decode_event, event_id
-from .event_rules import ENFORCED, ENROL, is_type_pattern
+from .event_rules import UNNUMBERED, is_type_pattern
 from .keys import KeyList
 from .limits import (
     ADMINISTRATORS_MAX,
@@ -304,7 +304,7 @@ def _migrate(event, migration, origin_bytes: int) -> None:
 
 
 def _migration_rules(event, migration, origin_bytes: int):
-    yield "type", event.type not in (ENROL, ENFORCED, "Person.Erase.v1")
+    yield "type", event.type not in (*UNNUMBERED, "Person.Erase.v1")
     yield "type", not event.type.startswith(("Rule.", "Verdict.", "Evidence."))
     yield "encryption", event.encryption is None
     yield "custody", not event.custody

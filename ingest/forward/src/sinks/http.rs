@@ -1,9 +1,11 @@
-//! An HTTP endpoint: POST requests with one envelope on each line, one request at a time and in order.
+//! An HTTP endpoint: POST requests with one envelope, or one on each line, one request at a time and in order.
 //!
 //! Status 2xx accepts all lines of a request. After a status that a record can cause, the sink halves the request until
 //! it has found the single records. 413 and 422 refuse a record. The other statuses only reject it, because an outage
 //! or wrong credentials can cause them too. The sink follows no redirect. The position file moves after the whole
-//! batch, so a crash can repeat records.
+//! batch, and after the summary that counts its records, so a crash can repeat records and loses none.
+
+mod flood;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,20 +13,26 @@ use std::time::{Duration, Instant};
 
 use cybermesh_service::credentials::{Access, read_file};
 use cybermesh_service::logs::shortened;
+use cybermesh_service::time::now_ms;
 use cybermesh_service::traces::TRACEPARENT;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Bytes;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{Method, Request, Uri};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
+use serde::Deserialize;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc2822;
 use tokio::time::timeout;
 
 use crate::position_file::{PositionFile, blocking};
 use crate::reason::with_causes;
 use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
+use flood::Flood;
+pub use flood::Summary;
 
 /// The largest body of a request with several records, well below the 1 MiB that servers commonly allow.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
@@ -40,6 +48,21 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for the body of a response. The status has already decided the result.
 const BODY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest pause that `Retry-After` can cause, so that a wrong header or clock cannot silence the sink for days.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(15 * 60);
+/// A segment of the path, or a value of the query, may be a token if it has this many bytes.
+const TOKEN_BYTES_MIN: usize = 8;
+
+/// The form of a request's body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BodyFormat {
+    /// One envelope on each line.
+    #[default]
+    Ndjson,
+    /// A single envelope.
+    Json,
+}
 
 /// The sink for an HTTP endpoint.
 pub struct HttpSink {
@@ -54,6 +77,10 @@ pub struct HttpSink {
     /// The number of lines in the request that met an outage. The next attempt begins with half as many, so that the
     /// error comes to name a record that breaks every request.
     unanswered: Option<usize>,
+    format: BodyFormat,
+    flood: Option<Flood>,
+    /// The endpoint has asked for no request before this time.
+    paused_until: Instant,
 }
 
 /// A record as a line of a request.
@@ -72,14 +99,24 @@ enum Answer {
     Rejected(Cause, String),
 }
 
+/// The reason of an outage, and the pause that the endpoint asks for.
+type Outage = (String, Duration);
+
 impl HttpSink {
     /// Validates the settings, without connecting. `authorization_file` contains the `Authorization` header's value.
+    /// A `url` of the form `$NAME` names an environment variable.
     pub fn new(
         url: &str,
         access: Access,
         authorization_file: Option<PathBuf>,
         position: PositionFile,
     ) -> Result<Self, String> {
+        let url = match url.strip_prefix('$') {
+            Some(name) => std::env::var(name)
+                .map_err(|_| format!("the environment variable {name} is not set; put the URL into it"))?,
+            None => url.to_owned(),
+        };
+
         // No message repeats more of the URL than the host, because a path or a query may contain a token.
         let url: Uri = url.parse().map_err(|error| format!("the URL is invalid: {error}"))?;
         let (Some(scheme @ ("http" | "https")), Some(authority)) = (url.scheme_str(), url.authority()) else {
@@ -100,12 +137,24 @@ impl HttpSink {
             endpoint: None,
             rejected: None,
             unanswered: None,
+            format: BodyFormat::default(),
+            flood: None,
+            paused_until: Instant::now(),
         })
+    }
+
+    /// Sets the form of the requests. A summary needs [`BodyFormat::Json`].
+    pub(crate) fn with_format(self, format: BodyFormat, summary: Option<Summary>) -> Self {
+        Self { format, flood: summary.map(|summary| Flood::new(summary, Instant::now())), ..self }
     }
 
     /// Sends lines that have the same URL in one request.
     async fn send(&mut self, lines: &[Line]) -> Result<Answer, SinkError> {
         let Some(last) = lines.last() else { return Ok(Answer::Accepted) };
+        if Instant::now() < self.paused_until {
+            return Err(self.unavailable(lines, "the pause of its Retry-After has not ended"));
+        }
+
         let endpoint = match self.endpoint.take() {
             Some(endpoint) => endpoint,
             None => {
@@ -118,18 +167,53 @@ impl HttpSink {
         let body: String = lines.iter().map(|line| line.text.as_str()).collect();
         // A request for each traced record would let a producer slow the sink down.
         let traceparent = lines.iter().find_map(|line| line.traceparent.clone());
-        let answer = endpoint.send(last.url.clone(), traceparent, body).await;
-        let answer = answer.map_err(|why| self.unavailable(lines, &why))?;
+        let answer = endpoint.send(last.url.clone(), traceparent, self.format, body).await;
+        let answer = answer.map_err(|(why, pause)| {
+            self.paused_until = Instant::now() + pause;
+            self.unavailable(lines, &why)
+        })?;
         self.endpoint = Some(endpoint);
         Ok(answer)
     }
 
+    /// Sends a request, or counts it for the summary.
+    async fn send_or_hold(&mut self, lines: &[Line]) -> Result<Answer, SinkError> {
+        if self.flood.as_mut().is_some_and(|flood| flood.hold(Instant::now())) {
+            return Ok(Answer::Accepted);
+        }
+
+        let answer = self.send(lines).await?;
+        if let (Answer::Accepted, Some(flood)) = (&answer, &mut self.flood) {
+            flood.sent += 1;
+        }
+        Ok(answer)
+    }
+
+    /// Sends the summary, and then stores the position after its records.
+    async fn send_summary(&mut self) -> Result<(), SinkError> {
+        let Some(flood) = &self.flood else { return Ok(()) };
+        let text = flood.summary.render(flood.held).map_err(SinkError::Unavailable)?;
+        let lines = [Line { index: 0, id: "summary".into(), url: self.url.clone(), text, traceparent: None }];
+        if let Answer::Refused(reason) | Answer::Rejected(_, reason) = self.send(&lines).await? {
+            return Err(self.unavailable(&lines, &reason));
+        }
+
+        if let Some(flood) = &mut self.flood {
+            flood.begin_period(Instant::now());
+        }
+        self.position.save().await
+    }
+
     /// Sends the records in order. The first rejected record ends the call, unless the sink `passes_rejections`.
-    async fn send_all(&mut self, records: &[Record], passes_rejections: bool) -> Result<(), SinkError> {
+    /// A summary counts only records that move the position, and so no witness and no dead letter.
+    async fn send_all(&mut self, batch: Batch<'_>, passes_rejections: bool) -> Result<(), SinkError> {
         let started_at = Instant::now();
         let mut failures = Failures::default();
-        let lines = self.lines(records, &mut failures);
-        let mut stack = requests(&lines);
+        let lines = self.lines(batch.records, &mut failures);
+        let mut stack = match self.format {
+            BodyFormat::Ndjson => requests(&lines),
+            BodyFormat::Json => lines.chunks(1).collect(),
+        };
         stack.reverse();
         let mut lines_max = self.unanswered.take().map_or(usize::MAX, |lines| lines.div_ceil(2));
         while let Some(request) = stack.pop() {
@@ -139,7 +223,12 @@ impl HttpSink {
                 continue;
             }
             lines_max = usize::MAX;
-            match (self.send(request).await, request) {
+            let answer = if batch.heights.is_empty() {
+                self.send(request).await
+            } else {
+                self.send_or_hold(request).await
+            };
+            match (answer, request) {
                 (Ok(Answer::Accepted), _) => self.position.accept(request.iter().map(|line| line.id.clone())),
                 (Ok(Answer::Refused(reason)), [line]) => failures.refused.push((line.index, reason)),
                 (Ok(Answer::Rejected(cause, reason)), [line]) => {
@@ -203,11 +292,15 @@ impl Sink for HttpSink {
 
     async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
         self.position.check(&batch).await?;
+        if self.due_at().is_some_and(|due_at| Instant::now() >= due_at) {
+            self.send_summary().await?;
+        }
+
         // Stopping at a rejection keeps the order through an outage. After a rejected record has become a dead letter,
         // the sink collects the other rejections of the batch, so that they share one trial.
         let passes_rejections =
             self.rejected.as_ref().is_some_and(|id| batch.records.iter().all(|record| record.id != *id));
-        let result = self.send_all(batch.records, passes_rejections).await;
+        let result = self.send_all(batch, passes_rejections).await;
         if let Err(SinkError::Rejected(rejections)) = &result {
             self.endpoint = None;
             if !passes_rejections {
@@ -217,12 +310,21 @@ impl Sink for HttpSink {
         }
         result?;
         self.rejected = None;
+        if self.due_at().is_some() {
+            self.position.advance_in_memory(&batch);
+            return Ok(());
+        }
         self.position.advance(&batch).await
+    }
+
+    fn due_at(&self) -> Option<Instant> {
+        let flood = self.flood.as_ref()?;
+        (flood.held > 0).then_some(flood.ends_at)
     }
 
     async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
         let accepted = self.position.replace_accepted(BTreeSet::new());
-        let result = self.send_all(records, true).await;
+        let result = self.send_all(Batch { after: None, heights: &[], records }, true).await;
         self.position.replace_accepted(accepted);
         result
     }
@@ -281,11 +383,19 @@ impl Endpoint {
     }
 
     /// Sends one request. An error means an outage.
-    async fn send(&self, url: Uri, traceparent: Option<HeaderValue>, body: String) -> Result<Answer, String> {
+    async fn send(
+        &self,
+        url: Uri,
+        traceparent: Option<HeaderValue>,
+        format: BodyFormat,
+        body: String,
+    ) -> Result<Answer, Outage> {
+        let content_type =
+            if format == BodyFormat::Json { "application/json" } else { "application/x-ndjson" };
         let mut request = Request::new(Full::new(Bytes::from(body)));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = url.clone();
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         if let Some(value) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, value.clone());
         }
@@ -294,9 +404,11 @@ impl Endpoint {
         }
         let response = timeout(REQUEST_TIMEOUT, self.client.request(request))
             .await
-            .map_err(|_| format!("no answer came within {} s", REQUEST_TIMEOUT.as_secs()))?
-            .map_err(|error| with_causes(&error))?;
+            .map_err(|_| (format!("no answer came within {} s", REQUEST_TIMEOUT.as_secs()), Duration::ZERO))?
+            .map_err(|error| (with_causes(&error), Duration::ZERO))?;
         let status = response.status();
+        let pause = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value, now_ms()));
+        let pause = pause.unwrap_or_default();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
         let body = match timeout(BODY_TIMEOUT, body.collect()).await {
             Ok(Ok(body)) => body.to_bytes(),
@@ -305,7 +417,8 @@ impl Endpoint {
         let reason = || format!("HTTP {status}: {}", self.excerpt(&url, &body));
         match status.as_u16() {
             200..=299 => Ok(Answer::Accepted),
-            401 | 407 | 408 | 429 | 503 | 504 => Err(format!("the answer is HTTP {status}")),
+            401 | 407 | 408 | 429 | 503 | 504 => Err((format!("the answer is HTTP {status}"), pause)),
+            500.. if !pause.is_zero() => Err((reason(), pause)),
             413 | 422 => Ok(Answer::Refused(reason())),
             500.. => Ok(Answer::Rejected(Cause::Content, reason())),
             _ => Ok(Answer::Rejected(Cause::Either, reason())),
@@ -316,7 +429,9 @@ impl Endpoint {
     fn excerpt(&self, url: &Uri, body: &[u8]) -> String {
         let mut text = String::from_utf8_lossy(body).into_owned();
         let parameters = url.query().unwrap_or_default().split('&');
-        for secret in parameters.chain([url.path()]).filter(|secret| secret.len() > 1) {
+        let target = url.path_and_query().map_or("", |target| target.as_str());
+        let tokens = target.split(['/', '?', '&', '=']).filter(|part| part.len() >= TOKEN_BYTES_MIN);
+        for secret in parameters.chain([url.path()]).chain(tokens).filter(|secret| secret.len() > 1) {
             text = text.replace(secret, "…");
         }
         if let Some(Ok(value)) = self.authorization.as_ref().map(HeaderValue::to_str)
@@ -326,6 +441,16 @@ impl Endpoint {
         }
         shortened(&text)
     }
+}
+
+/// Reads a number of seconds or a date. Returns `None` for other text, and for a past date.
+fn retry_after(value: &HeaderValue, now_ms: u64) -> Option<Duration> {
+    let text = value.to_str().ok()?;
+    let seconds = match OffsetDateTime::parse(text, &Rfc2822) {
+        Ok(date) => u64::try_from(date.unix_timestamp()).ok()?.checked_sub(now_ms / 1000)?,
+        Err(_) => text.parse().ok()?,
+    };
+    Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
 }
 
 fn authorization(path: &Path) -> Result<HeaderValue, String> {

@@ -9,6 +9,7 @@ pub mod postgres;
 pub mod redis;
 
 use std::path::PathBuf;
+use std::time::Instant;
 
 use cybermesh_service::credentials::Access;
 
@@ -41,12 +42,16 @@ pub enum System {
     },
     /// An HTTP endpoint.
     Http {
-        /// The `http://` or `https://` URL.
+        /// The `http://` or `https://` URL, or `$NAME` for an environment variable.
         url: String,
         /// The TLS files.
         access: Access,
         /// The file with the value of the `Authorization` header.
         authorization_file: Option<PathBuf>,
+        /// The form of a request's body.
+        format: http::BodyFormat,
+        /// The limit on messages.
+        summary: Option<http::Summary>,
     },
     /// Amazon EventBridge.
     EventBridge {
@@ -112,8 +117,9 @@ impl AnySink {
             System::Kafka { brokers, properties_file } => {
                 Self::Kafka(Box::new(kafka::KafkaSink::new(&brokers, properties_file.as_deref(), position)?))
             }
-            System::Http { url, access, authorization_file } => {
-                Self::Http(Box::new(http::HttpSink::new(&url, access, authorization_file, position)?))
+            System::Http { url, access, authorization_file, format, summary } => {
+                let sink = http::HttpSink::new(&url, access, authorization_file, position)?;
+                Self::Http(Box::new(sink.with_format(format, summary)))
             }
             #[cfg(feature = "aws")]
             System::EventBridge { region, endpoint } => {
@@ -153,6 +159,11 @@ impl Sink for AnySink {
             #[cfg(feature = "aws")]
             Self::EventBridge(sink) => sink.deliver(batch).await,
         }
+    }
+
+    fn due_at(&self) -> Option<Instant> {
+        let Self::Http(sink) = self else { return None };
+        sink.due_at()
     }
 
     async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {

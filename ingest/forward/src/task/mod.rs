@@ -150,7 +150,7 @@ impl<S: Source, K: Sink> Task<S, K> {
         &self.options.files.name
     }
 
-    /// Waits until the position and the heights that follow it are known.
+    /// Waits until the position and the heights that follow it are known, or until the sink is due.
     async fn prepare(&mut self, wait: Duration) -> Result<(), SinkError> {
         if self.failures > 0
             && let Some(route) = &self.options.route
@@ -174,7 +174,10 @@ impl<S: Source, K: Sink> Task<S, K> {
         let after = self.position.or(self.begin);
         let height = after.map_or(0, |after| after.height.get());
         self.options.metrics.height.set(i64::try_from(height).unwrap_or(i64::MAX));
-        self.reader.fill(after, self.options.timing.silence_max).await
+
+        let fill = self.reader.fill(after, self.options.timing.silence_max);
+        let Some(due_at) = self.sink.due_at() else { return fill.await };
+        tokio::time::timeout_at(due_at.into(), fill).await.unwrap_or(Ok(()))
     }
 
     async fn load_begin(&mut self) -> Result<Option<Position>, SinkError> {
@@ -244,7 +247,7 @@ impl<S: Source, K: Sink> Task<S, K> {
                 None => heights.iter().map(|height| height.leaves.len()).sum(),
             };
             self.options.metrics.records.inc_by(count as u64);
-            (self.position, self.sampler) = (batch.end(), sampler);
+            (self.position, self.sampler) = (batch.end().or(batch.after), sampler);
             spans.into_iter().flatten().for_each(|span| traces::end(span, now_us()));
         }
         if let Err(SinkError::Rejected(rejections)) = &result

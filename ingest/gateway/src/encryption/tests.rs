@@ -109,7 +109,10 @@ fn name_becomes_a_pseudonym_and_changes_no_other_field() {
         let event = process.event(&mapping, &record(login(name)));
         let pseudonym = process.pseudonym(&name.to_lowercase());
         assert_eq!(event.title, format!("Failed SSH login as {pseudonym}"));
-        assert_eq!(labels(&event), format!("detector=sshd home=false service=ssh user={pseudonym}"));
+        assert_eq!(
+            labels(&event),
+            format!("detector=sshd failure=connection home=false service=ssh target=web user={pseudonym}")
+        );
         assert_eq!((event.entity_value.as_str(), process.decrypt(&event)), ("203.0.113.7", Ok(login(name))));
     }
 }
@@ -240,6 +243,19 @@ fn record_without_the_path_of_its_person_is_refused_unless_the_path_is_optional(
     let wazuh = parse("preset = 'wazuh'\nperson = true").unwrap();
     let alert = json!({ "rule": { "level": 5 }, "agent": { "name": "web" } });
     assert_eq!((wazuh.events(&record(alert)).unwrap().len(), wazuh.person_warning()), (1, None));
+}
+
+#[test]
+fn presets_keep_command_lines_and_messages_out_of_labels_and_falco_knows_the_user() {
+    let process = Process::new(9);
+    let fields = json!({ "user.name": "ann", "proc.cmdline": "mysql -pSECRET" });
+    let alert = record(json!({ "rule": "A shell", "priority": "Notice", "output_fields": fields }));
+    let falco = process.event(&parse("preset = 'falco'\nperson = true").unwrap(), &alert);
+    assert_eq!(falco.encryption.as_ref().unwrap().person, process.pseudonym("ann"));
+
+    let notice = record(json!({ "note": "FTP::Bruteforcing", "src": "203.0.113.7", "msg": "SECRET" }));
+    let zeek = process.event(&parse("preset = 'zeek'").unwrap(), &notice);
+    assert!(!labels(&falco).contains("SECRET") && !labels(&zeek).contains("SECRET"));
 }
 
 #[test]

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use cybermesh_proto::hash::sha256;
+use rustix::process::geteuid;
 
 use super::lines::{Backlog, Line, Log, READ_BYTES, READ_LINES_MAX};
 use super::rotation::{Facts, Mark, Marks, Place, is_rotated_name};
@@ -52,6 +53,10 @@ impl FileLog {
                 (Place::Current, StartAt::Newest, Some((_, file))) => end_of_lines(file, mark.file.size)?,
                 _ => mark.file.size,
             };
+        }
+        if is_new && log.current().is_none() {
+            // The rotated files of the log's owner get no mark until the log appears, and must count as old then.
+            log.marks.modified_ns = ns(Ok(SystemTime::now()));
         }
         Ok(log)
     }
@@ -111,17 +116,28 @@ impl FileLog {
         Err(io::Error::other("the files of the log keep changing their names"))
     }
 
+    /// The right to create a file in the log's folder must not be enough to get lines signed.
+    fn trusts(&self, file: &Metadata, log_owner: u32) -> bool {
+        let identity = (file.ino(), ns(file.created()));
+        let is_known = self.marks.files.iter().any(|mark| (mark.file.inode, mark.file.born_ns) == identity);
+        let owners = [0, log_owner, geteuid().as_raw()];
+        file.is_file() && (is_known || (file.nlink() == 1 && owners.contains(&file.uid())))
+    }
+
     /// Opens the current file, and the newest files beside it that have a rotated name or a known inode.
     fn listing(&self) -> io::Result<Scan> {
         let log_name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        let log_owner = fs::metadata(&self.path).map_or(0, |log| log.uid());
         let mut beside = Vec::new();
         for entry in existing(fs::read_dir(self.path.with_file_name(".")))?.into_iter().flatten() {
             let entry = entry?;
             let name = entry.file_name();
             let is_rotated = is_rotated_name(&name.to_string_lossy(), &log_name);
-            if is_rotated || self.marks.files.iter().any(|mark| mark.file.inode == entry.ino()) {
-                let modified_ns = ns(entry.metadata().and_then(|file| file.modified()));
-                beside.push((modified_ns, self.path.with_file_name(name), is_rotated));
+            if (is_rotated || self.marks.files.iter().any(|mark| mark.file.inode == entry.ino()))
+                && let Ok(file) = entry.metadata()
+                && self.trusts(&file, log_owner)
+            {
+                beside.push((ns(file.modified()), self.path.with_file_name(name), is_rotated));
             }
         }
         beside.sort();
@@ -167,6 +183,18 @@ impl Log for FileLog {
             mark.searched = mark.file.size;
         }
         Ok(Default::default())
+    }
+
+    fn is_full(&self, lines: &[Line]) -> bool {
+        let bytes: u64 = lines.iter().map(|line| line.position.1.saturating_sub(line.offset)).sum();
+        let unread_files = self.marks.files.iter().filter(|mark| mark.has_unread_lines()).count();
+        lines.len() >= READ_LINES_MAX || bytes >= READ_BYTES || unread_files > 1
+    }
+
+    fn is_present(&self) -> bool {
+        // After a rotation, Zeek creates this log only with the next notice.
+        let may_be_absent = self.path.ends_with("notice.log");
+        self.current().is_some() || (may_be_absent && self.path.parent().is_some_and(Path::is_dir))
     }
 
     fn advance(&mut self, Position(number, offset): Position) {

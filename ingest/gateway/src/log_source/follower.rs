@@ -53,6 +53,10 @@ struct State {
 /// A log with its locked state file.
 pub(super) struct Follower {
     pub(super) log: Box<dyn Log>,
+    /// Whether the last read has found the log.
+    pub(super) is_readable: bool,
+    /// The time of the last read that reached the log's end.
+    caught_up_ms: u64,
     source: String,
     input: Input,
     /// The name of the file with the unfinished lines.
@@ -117,6 +121,8 @@ impl Follower {
 
         let mut follower = Self {
             log,
+            is_readable: false,
+            caught_up_ms: now_ms(),
             source: source.to_owned(),
             input,
             file: String::new(),
@@ -160,7 +166,9 @@ impl Feed for Follower {
 
     async fn read(&mut self, cursor: &mut Cursor, newest: Option<Position>) -> Result<Vec<Item>, Failure> {
         let open = cursor.open_until();
-        let (file, lines) = match self.log.read(open, newest) {
+        let read = self.log.read(open, newest);
+        self.is_readable = read.is_ok() && self.log.is_present();
+        let (file, lines) = match read {
             Ok(read) => read,
             Err(error) => {
                 tracing::warn!(event = "gateway_retry", source = self.source.as_str(), %error);
@@ -168,6 +176,10 @@ impl Feed for Follower {
                 return Ok(Vec::new());
             }
         };
+        let arrived_ms = self.caught_up_ms;
+        if !self.log.is_full(&lines) {
+            self.caught_up_ms = now_ms();
+        }
         let Some(first) = lines.first() else { return Ok(Vec::new()) };
 
         self.file = file;
@@ -178,7 +190,7 @@ impl Feed for Follower {
         let now_ms = now_ms();
         Ok(lines
             .into_iter()
-            .map(|line| item(cursor.read_at_ms(line.position).unwrap_or(now_ms), line))
+            .map(|line| Item { arrived_ms, ..item(cursor.read_at_ms(line.position).unwrap_or(now_ms), line) })
             .collect())
     }
 

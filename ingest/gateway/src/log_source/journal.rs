@@ -1,4 +1,7 @@
-//! Reads systemd's journal through `journalctl --follow`, from a saved journal cursor.
+//! Reads systemd's journal through `journalctl`, from a saved journal cursor.
+//!
+//! `--follow` shows only the present boot, so a first process reads up to the journal's end without it. `--merge` would
+//! also show all boots, but adds the journals of other machines.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, BufReader};
@@ -37,6 +40,9 @@ struct Process {
     entries: u64,
     /// The cursor of the finished entry with which the output begins.
     repeated: Option<String>,
+    /// Whether an earlier process has shown that entry, which may belong to another boot.
+    has_found_bookmark: bool,
+    is_following: bool,
 }
 
 impl Drop for Process {
@@ -61,20 +67,21 @@ impl Journal {
     pub(super) fn open(matches: &[String], bookmark: Option<Bookmark>, begin: StartAt) -> io::Result<Self> {
         let since_ms = if begin == StartAt::Newest { now_ms() } else { 0 };
         let bookmark = bookmark.unwrap_or(Bookmark { since_ms, cursor: None, entries: 0 });
-        let process = Some(start(matches, &bookmark)?);
+        let process = Some(start(matches, &bookmark, false)?);
         Ok(Self { matches: matches.to_vec(), bookmark, process, unfinished: VecDeque::new() })
     }
 }
 
-fn start(matches: &[String], bookmark: &Bookmark) -> io::Result<Process> {
+fn start(matches: &[String], bookmark: &Bookmark, is_following: bool) -> io::Result<Process> {
     // `--after-cursor` would hide that the entry is gone, and some versions then skip the next one.
     let from = match &bookmark.cursor {
         Some(cursor) => format!("--cursor={cursor}"),
         None => format!("--since=@{}.{:03}", bookmark.since_ms / 1000, bookmark.since_ms % 1000),
     };
     let mut command = Command::new("journalctl");
+    command.args(is_following.then_some("--follow"));
     // Without `--all`, a field beyond 4 KiB has no value, so a long user name would hide its entry.
-    command.args(["--follow", "--no-tail", "--all", "--output=json", &from]).args(matches);
+    command.args(["--no-tail", "--all", "--output=json", &from]).args(matches);
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child = spawned.map_err(|error| io::Error::other(format!("cannot run journalctl: {error}")))?;
     let mut input = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
@@ -84,7 +91,27 @@ fn start(matches: &[String], bookmark: &Bookmark) -> io::Result<Process> {
             && lines.send(line).is_ok()
         {}
     })?;
-    Ok(Process { child, output, entries: bookmark.entries, repeated: bookmark.cursor.clone() })
+    let repeated = bookmark.cursor.clone();
+    Ok(Process {
+        child,
+        output,
+        entries: bookmark.entries,
+        repeated,
+        has_found_bookmark: false,
+        is_following,
+    })
+}
+
+/// Returns whether this user can read an entry that matches, or any entry of root. Without a readable journal,
+/// `--follow` waits silently.
+fn has_entry(matches: &[String]) -> io::Result<bool> {
+    let mut command = Command::new("journalctl");
+    command.args(["--lines=1", "--quiet", "--output=json"]).args(matches);
+    // `+` is valid only after a match of a field.
+    if matches.iter().any(|word| word.contains('=') && !word.starts_with('-')) {
+        command.args(["+", "_UID=0"]);
+    }
+    Ok(!command.output()?.stdout.is_empty())
 }
 
 /// Sorts the fields of an entry, and returns its cursor. Each run of `journalctl` prints the fields in another order,
@@ -99,7 +126,7 @@ impl Log for Journal {
     fn read(&mut self, _: Option<Position>, _: Option<Position>) -> io::Result<(String, Vec<Line>)> {
         let mut process = match self.process.take() {
             Some(process) => process,
-            None => start(&self.matches, &self.bookmark)?,
+            None => start(&self.matches, &self.bookmark, false)?,
         };
         let mut lines = Vec::new();
         while lines.len() < ENTRIES_MAX {
@@ -109,20 +136,26 @@ impl Log for Journal {
                 // The next process begins at the bookmark, which must first pass the unfinished entries.
                 Err(TryRecvError::Disconnected) if !self.unfinished.is_empty() => break,
                 Err(TryRecvError::Disconnected) => {
+                    if !process.is_following && process.child.wait()?.success() && has_entry(&self.matches)? {
+                        let has_found_bookmark = process.repeated.is_none();
+                        process = start(&self.matches, &self.bookmark, true)?;
+                        process.has_found_bookmark = has_found_bookmark;
+                        break;
+                    }
                     return Err(io::Error::other(
-                        "journalctl has ended; check the matches, and that this user is in the group systemd-journal",
+                        "journalctl has ended or shows no entry; check the matches, and that this user is in the group systemd-journal",
                     ));
                 }
             };
             let cursor = normalize(&mut line.text);
             match process.repeated.take() {
                 Some(repeated) if cursor.as_ref() == Some(&repeated) => continue,
-                Some(_) => tracing::warn!(
+                Some(_) if !process.has_found_bookmark => tracing::warn!(
                     event = "gateway_lines_lost",
                     file = "journal",
                     note = "the journal has deleted the last finished entry, and perhaps later ones"
                 ),
-                None => {}
+                _ => {}
             }
             line.offset = process.entries;
             process.entries = process.entries.saturating_add(1);
@@ -132,6 +165,14 @@ impl Log for Journal {
         }
         self.process = Some(process);
         Ok(("journal".into(), lines))
+    }
+
+    fn is_full(&self, lines: &[Line]) -> bool {
+        lines.len() >= ENTRIES_MAX || !self.is_present()
+    }
+
+    fn is_present(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.is_following)
     }
 
     fn advance(&mut self, to: Position) {

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, Read as _};
 
 use crate::cursor::Position;
+use crate::document::shortened_json;
 
 /// One read returns at most 4,096 lines, so that a log of mostly filtered lines still fills a batch.
 pub(super) const READ_LINES_MAX: usize = 4096;
@@ -33,6 +34,15 @@ impl Line {
     ) -> io::Result<Option<Self>> {
         let mut text = Vec::new();
         let mut length = input.by_ref().take(bytes_max).read_until(b'\n', &mut text)? as u64;
+        // An attacker must not hide its alert behind long headers.
+        while text.len() as u64 == bytes_max
+            && !text.ends_with(b"\n")
+            && let Some(shorter) = shortened_json(&text, text.len())
+        {
+            text = shorter;
+            let room = bytes_max.saturating_sub(text.len() as u64);
+            length = length.saturating_add(input.by_ref().take(room).read_until(b'\n', &mut text)? as u64);
+        }
         let is_cut = text.pop_if(|last| *last == b'\n').is_none();
         text.pop_if(|last| *last == b'\r');
         let mut is_complete = !is_cut;
@@ -67,6 +77,12 @@ pub(super) trait Log: Send {
     /// Returns the next lines with the name of their file, and does not wait. Only one file has unfinished lines, of which
     /// `newest` is the last. Without such lines, the file of the position `open` comes first.
     fn read(&mut self, open: Option<Position>, newest: Option<Position>) -> io::Result<(String, Vec<Line>)>;
+
+    /// Returns whether a read with these lines has ended at its limit or before another file, so that older lines may still wait.
+    fn is_full(&self, lines: &[Line]) -> bool;
+
+    /// Returns whether a new line would arrive.
+    fn is_present(&self) -> bool;
 
     /// Finishes the lines of one file up to this position.
     fn advance(&mut self, to: Position);

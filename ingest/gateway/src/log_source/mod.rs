@@ -14,19 +14,20 @@ mod tests;
 use std::path::Path;
 
 use cybermesh_service::Failure;
+use cybermesh_service::time::now_ms;
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::follower::Follower;
 pub(crate) use self::follower::Input;
 pub(crate) use self::lines::Line;
-use crate::StartAt;
 use crate::delivery::{Delivery, POLL_INTERVAL, Running, spawn};
 use crate::window::Window;
+use crate::{DirectSource, StartAt};
 
 /// Opens the log, and follows it until a fatal error.
 pub(crate) fn start(
     delivery: Delivery,
-    stream: u32,
+    settings: &DirectSource,
     input: Input,
     begin: StartAt,
     state: &Path,
@@ -40,7 +41,9 @@ pub(crate) fn start(
     }
 
     tracing::info!(event = "gateway_following", source, state = %state.display());
-    spawn("log_source", move || follow(delivery, follower, Window::new(cursor, stream)))
+    let mut window = Window::new(cursor, settings.stream);
+    window.may_drop = settings.has_preset;
+    spawn("log_source", move || follow(delivery, follower, window))
 }
 
 async fn follow(delivery: Delivery, mut follower: Follower, mut window: Window) -> Result<(), Failure> {
@@ -48,6 +51,9 @@ async fn follow(delivery: Delivery, mut follower: Follower, mut window: Window) 
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         delivery.drain(&mut follower, &mut window).await?;
+        if follower.is_readable {
+            delivery.mapping.tally().finish_until(now_ms());
+        }
         follower.save_if_due(&window.cursor)?;
         poll.tick().await;
     }

@@ -84,7 +84,7 @@ pub(super) struct Marks {
     pub(super) files: Vec<Mark>,
     last_number: u64,
     /// The time of the last known write to the current file.
-    modified_ns: u64,
+    pub(super) modified_ns: u64,
 }
 
 impl Marks {

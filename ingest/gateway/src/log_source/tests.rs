@@ -12,6 +12,8 @@ use cybermesh_proto::{Code, Digest, Kid};
 use futures::executor::block_on;
 use tempfile::TempDir;
 
+use super::file::FileLog;
+use super::lines::Log as _;
 use super::rotation::{Facts, Marks, Place, is_rotated_name};
 use super::{Follower, Input};
 use crate::cursor::Slot;
@@ -252,6 +254,23 @@ fn unpacked_archive_is_not_read() {
 }
 
 #[test]
+fn link_or_file_of_a_stranger_with_a_rotated_name_is_not_read() {
+    let mut host = Host::new(StartAt::Newest);
+    host.start().append("log", &line("a"));
+    for name in ["soft", "hard", "foreign"] {
+        host.append(name, &line(name));
+    }
+    std::os::unix::fs::symlink(host.path("soft"), host.path("log.1")).unwrap();
+    fs::hard_link(host.path("hard"), host.path("log.2")).unwrap();
+    // Only root can give a file away.
+    if std::os::unix::fs::chown(host.path("foreign"), Some(54_321), None).is_ok() {
+        host.rename("foreign", "log.3");
+    }
+    host.append("log.4", &line("rotated"));
+    assert_eq!(host.subjects(), ["rotated", "a"]);
+}
+
+#[test]
 fn another_path_starts_anew_and_continues_the_numbers() {
     let mut host = Host::new(StartAt::Newest);
     host.start().append("log", &line("a"));
@@ -262,6 +281,30 @@ fn another_path_starts_anew_and_continues_the_numbers() {
     host.append("other", &line("b"));
     assert_eq!(host.subjects(), ["a", "b"]);
     assert!(host.chain.keys().eq(&[1, 2]));
+}
+
+#[test]
+fn end_of_a_rotated_file_is_not_the_end_of_the_backlog() {
+    let mut host = Host::new(StartAt::Newest);
+    host.start().append("log", &line("a"));
+    host.rename("log", "log.1");
+    host.append("log", &line("b"));
+
+    let log = &mut host.gateway.as_mut().unwrap().0.log;
+    for has_more in [true, false] {
+        let (_, lines) = log.read(None, None).unwrap();
+        assert_eq!(log.is_full(&lines), has_more);
+        log.advance(lines[0].position);
+    }
+}
+
+#[test]
+fn only_the_notice_log_may_be_absent_from_its_folder() {
+    let host = Host::new(StartAt::Newest);
+    for (name, is_present) in [("notice.log", true), ("gone/notice.log", false), ("auth.log", false)] {
+        let log = FileLog::open(&host.path(name), None, host.begin).unwrap();
+        assert_eq!(log.is_present(), is_present, "{name}");
+    }
 }
 
 #[test]

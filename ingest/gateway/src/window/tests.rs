@@ -8,6 +8,8 @@ use crate::Settings;
 use crate::cursor::Origin;
 
 const DECIDED: Fate = Fate::Decided { outcome: Code::EventApplied, height: 1 };
+/// The policies only ignore this type, whose quota has 100 events.
+const FORGED: &str = "Udp.Alert.v1";
 const SETTINGS: &str = "network = 'n'\ntenant = 't'\n[[source]]\nfile = 'log'\nnumber = 1\neach = 'record.types'
     [source.event]\ntype = '${item}'\nentity_kind = 'host'\nconfidence_bp = 1\nseverity_id = 1\nentity_value = 'a'";
 
@@ -24,6 +26,7 @@ struct Process {
     window: Window,
     mapping: Mapping,
     denied_type: &'static str,
+    is_over_quota: bool,
 }
 
 impl Process {
@@ -41,6 +44,7 @@ impl Process {
             window,
             mapping: Settings::parse(SETTINGS).unwrap().direct.remove(0).mapping,
             denied_type: "C.D.v1",
+            is_over_quota: false,
         }
     }
 
@@ -64,7 +68,13 @@ impl Process {
                 Ok(())
             }
         });
-        let batch = self.window.number(count, &self.mapping, &Conditions { check, ..Conditions::default() });
+        let conditions = Conditions {
+            check,
+            quota_if_ignored: Box::new(|event| (event.event_type == FORGED).then_some(100)),
+            is_over_quota: self.is_over_quota,
+            ..Conditions::default()
+        };
+        let batch = self.window.number(count, &self.mapping, &conditions);
         batch.into_iter().flat_map(|(_, events)| events).map(|event| event.seq).collect()
     }
 
@@ -100,7 +110,10 @@ fn filtered_and_refused_records_use_no_number() {
     assert_eq!(codes, [None, Some(Code::EventMalformed), Some(Code::AuthzDenyType), None]);
     assert_eq!(items[2].decided, [1]);
     assert_eq!((process.window.cursor.after.0, next_seq), (4, 3));
-    assert_eq!(process.mapping.tally().counts(), crate::Counts { events: 2, filtered: 1, refused: 2 });
+    assert_eq!(
+        process.mapping.tally().counts(),
+        crate::Counts { read: 4, events: 2, filtered: 1, refused: 2, dropped: 0 }
+    );
 }
 
 #[test]
@@ -166,4 +179,44 @@ fn only_another_signing_key_restarts_the_numbers() {
         (cursor.after.0, cursor.checkpoint.next_seq)
     };
     assert_eq!([with(0), with(1)], [(2, 3), (2, 1)]);
+}
+
+#[test]
+fn real_alert_waits_behind_at_most_one_quota_of_a_forged_flood() {
+    let flood = (2..7002).map(|number| record(number, &[FORGED]));
+    let mut process = Process::start(records([1]).into_iter().chain(flood).chain(records([7002])).collect());
+    process.window.may_drop = true;
+    assert!((0..30).flat_map(|_| process.send(256)).eq(1..=101));
+    assert_eq!(process.window.cursor.open_until(), Some(Position(7002, 0)));
+    assert_eq!(process.mapping.tally().counts().dropped, 6901);
+}
+
+#[test]
+fn only_a_permitted_source_that_is_behind_or_over_its_quota_drops() {
+    for (may_drop, is_behind, is_over_quota, sent) in
+        [(true, false, false, 2), (true, true, false, 1), (true, false, true, 1), (false, true, true, 2)]
+    {
+        let mut process = Process::start(vec![record(1, &[FORGED, "A.B.v1"])]);
+        process.window.may_drop = may_drop;
+        process.window.is_behind = is_behind;
+        process.is_over_quota = is_over_quota;
+        assert_eq!(process.send(256).len(), sent);
+    }
+}
+
+#[test]
+fn restart_repeats_the_stored_choice_under_the_opposite_load() {
+    let items = || vec![record(1, &[FORGED]), record(2, &["A.B.v1"])];
+    for (was_behind, numbers) in [(true, vec![1]), (false, vec![1, 2])] {
+        let mut process = Process::start(items());
+        process.window.may_drop = true;
+        process.window.is_behind = was_behind;
+
+        let mut process = process.send_and_restart(items());
+        let stored = process.window.cursor.clone();
+        process.window.may_drop = true;
+        process.window.is_behind = !was_behind;
+        assert_eq!(process.send(256), numbers);
+        assert_eq!(process.window.cursor, stored);
+    }
 }

@@ -35,6 +35,8 @@ pub fn deny(text: &str, expires_ms: u64) -> RuleRow {
         by: None,
         height: Height::new(1),
         cause: None,
+        list: None,
+        is_shareable: false,
     }
 }
 
@@ -90,6 +92,23 @@ fn rule_that_covers_a_protected_subject_is_cut_and_named() {
 }
 
 #[test]
+fn node_and_allowed_name_are_exceptions_of_a_wildcard() {
+    let never = NeverBlock { hosts: [subject("node.a.example")].into(), ..Default::default() };
+    let rules = [deny("*.a.example", 9), allow("www.a.example", 5), allow("a.example", 9)];
+    let result = flatten(&rules, PATH, 0, &never, 1);
+    assert_eq!(result.effective.exceptions, ["node.a.example", "www.a.example"].map(subject));
+    assert!(result.cut.keys().eq(&never.hosts));
+    assert_eq!(result.next_change_ms, Some(5));
+}
+
+#[test]
+fn stronger_block_begins_when_the_allow_list_behind_the_winner_ends() {
+    let listed = RuleRow { origin: Origin::List, ..allow("10.0.0.1", 5) };
+    let automatic = RuleRow { origin: Origin::Policy, priority: 300, ..deny("10.0.0.1", 9) };
+    assert_eq!(shown(&effective(&[allow("10.0.0.1", 20), listed, automatic]).blocks), ["10.0.0.1 5..9"]);
+}
+
+#[test]
 fn cut_names_the_narrower_prefix_once() {
     let nets = [(net("10.0.0.1"), "a gateway"), (net("10.0.0.8/30"), "kept"), (net("10.1.0.0/16"), "kept")];
     let never = NeverBlock { nets: nets.into(), ..Default::default() };
@@ -129,6 +148,7 @@ fn one_more_rule_among_many_is_one_change() {
 /// The corners of the address space and of the mapped range, where eight addresses each are tested.
 const CORNERS: [u128; 6] =
     [0, MAPPED.bits - 8, MAPPED.bits, MAPPED.bits + 0xffff_fff8, MAPPED.bits + (1 << 32), u128::MAX - 7];
+const NAMES: [&str; 5] = ["a.example", "*.a.example", "b.a.example", "*.b.a.example", "c.b.a.example"];
 const END_MS: u64 = 10;
 
 fn any_net() -> impl Strategy<Value = Net> {
@@ -139,11 +159,14 @@ fn any_net() -> impl Strategy<Value = Net> {
 
 fn any_rule() -> impl Strategy<Value = RuleRow> {
     use RuleAction::{Allow, Deny, Quarantine, Suspend};
-    let subjects =
-        prop_oneof![5 => any_net().prop_map(|net| Subject::of(net).unwrap()), 1 => Just(subject("user=eve"))];
+    let subjects = prop_oneof![
+        5 => any_net().prop_map(|net| Subject::of(net).unwrap()),
+        2 => prop::sample::select(&NAMES[..]).prop_map(subject),
+        1 => Just(subject("user=eve")),
+    ];
     let action = prop::sample::select(&[Deny, Deny, Deny, Quarantine, Allow, Allow, Allow, Suspend][..]);
     let scope = prop::sample::select(&["*", "acme", "acme/edge", PATH, "acme/core"][..]);
-    let origin = prop::sample::select(&[Origin::Policy, Origin::Requested][..]);
+    let origin = prop::sample::select(&[Origin::Policy, Origin::Requested, Origin::List, Origin::Shared][..]);
     (subjects, action, scope, origin, 0..3_u16, 0..=END_MS).prop_map(
         |(subject, action, scope, origin, priority, expires_ms)| RuleRow {
             subject: if action == Suspend { Subject::automatic_rules() } else { subject },
@@ -166,6 +189,15 @@ fn expected_block(rules: &[RuleRow], subject: &Subject, paused_ms: u64, now_ms: 
     let from_ms = (now_ms..=END_MS).find(is_blocked)?;
     let until_ms = (from_ms..=END_MS).find(|at_ms| !is_blocked(at_ms))?;
     Some(Interval { from_ms: if from_ms == now_ms { 0 } else { from_ms }, until_ms })
+}
+
+/// Lets the narrowest match decide, as a reader of the set does.
+fn blocks_name(effective: &Effective, name: &str) -> bool {
+    let blocked = effective.blocked_subjects().map(|(host, _)| (host.value.as_str(), true));
+    let open = effective.exceptions.iter().map(|host| (host.value.as_str(), false));
+    let stated: BTreeMap<_, _> = blocked.chain(open).collect();
+    let inherited = domains_above(name).find_map(|domain| stated.get(format!("*.{domain}").as_str()));
+    stated.get(name).or(inherited) == Some(&true)
 }
 
 proptest! {
@@ -191,7 +223,12 @@ proptest! {
             prop_assert_eq!(found.map(|block| block.1), expected, "{}", address);
         }
         let user = expected_block(&rules, &subject("user=eve"), paused_ms, now_ms);
-        prop_assert_eq!(effective.subjects.first().map(|block| block.1), user);
+        let found = effective.subjects.iter().find(|block| block.0.kind() == Kind::User);
+        prop_assert_eq!(found.map(|block| block.1), user);
+        for name in NAMES.map(|name| name.replace('*', "other")) {
+            let expected = expected_block(&rules, &subject(&name), paused_ms, now_ms);
+            prop_assert_eq!(blocks_name(&effective, &name), expected.is_some_and(Interval::has_begun), "{}", name);
+        }
         let unchanged_ms = next_change_ms.map_or(END_MS, |next_ms| next_ms - 1);
         prop_assert_eq!(flatten(&rules, PATH, paused_ms, &never, unchanged_ms).effective, effective);
     }

@@ -34,6 +34,8 @@ pub(crate) fn rule(scope: &str, number: u32) -> RuleRow {
         by: None,
         height: Height::new(1),
         cause: None,
+        list: None,
+        is_shareable: false,
     }
 }
 
@@ -291,5 +293,17 @@ fn padding_is_refused_on_the_page_that_has_it() {
         let first = pages.split_off(ACME).remove(0);
         pages.extend(padding.into_iter().map(|rows| pb::SubtreeUpdate { rows, more: true, ..first.clone() }));
         assert_eq!(send(&mut follower, (decision, pages)), Err(Code::StateProofRoot));
+    }
+}
+
+#[test]
+fn changes_are_a_download_only_up_to_the_proven_number_of_rows() {
+    let (mut follower, chain) = at_first_height();
+    let (decision, pages) = chain.round(1, 2);
+    follower.begin(&decision).unwrap();
+    follower.add(pages[0].clone()).unwrap();
+    for is_download in [true, false] {
+        follower.add(pb::SubtreeUpdate { more: true, ..pages[ACME].clone() }).unwrap();
+        assert_eq!(follower.is_downloading(), is_download);
     }
 }

@@ -45,6 +45,12 @@ impl OutputArgs {
         !self.nftables && self.listen.is_none() && self.files.0.is_empty()
     }
 
+    /// Drops the options that name a path or a command. Returns whether a `--file` was among them.
+    pub(crate) fn keep_only_nftables(&mut self) -> bool {
+        self.listen = None;
+        !std::mem::take(&mut self.files.0).is_empty()
+    }
+
     /// Refuses a port that other machines could read without a login.
     pub fn check(&self) -> Result<(), Failure> {
         match self.listen {

@@ -45,7 +45,9 @@ pub(super) struct Bouncers {
     /// The prefixes whose block has ended or changed, newest first.
     recent: Mutex<VecDeque<Net>>,
     recent_file: PathBuf,
-    has_firewall: AtomicBool,
+    is_expanding: AtomicBool,
+    /// An empty file that keeps `is_expanding` over a restart.
+    expanding_file: PathBuf,
 }
 
 struct Bouncer {
@@ -109,17 +111,25 @@ impl Bouncers {
         // Without the file, a lost deletion only ends with its own duration.
         let stored = files::read(&recent_file, RECENT_BYTES_MAX).unwrap_or_default();
         let recent = String::from_utf8_lossy(&stored).lines().filter_map(parse_net).collect();
-        let has_firewall = AtomicBool::new(false);
-        Ok(Self { bouncers, effective, recent: Mutex::new(recent), recent_file, has_firewall })
+        let expanding_file = home.join("bouncer-without-ranges");
+        let is_expanding = AtomicBool::new(expanding_file.exists());
+        Ok(Self {
+            bouncers,
+            effective,
+            recent: Mutex::new(recent),
+            recent_file,
+            is_expanding,
+            expanding_file,
+        })
     }
 
     pub fn routes(self: Arc<Self>) -> Router {
         Router::new().route("/v1/{*route}", any(answer)).with_state(self)
     }
 
-    /// Returns whether a firewall bouncer has asked for decisions.
-    pub fn has_firewall(&self) -> bool {
-        self.has_firewall.load(Ordering::Relaxed)
+    /// Returns whether a bouncer that takes no ranges has asked for the stream, also in an earlier run.
+    pub fn is_expanding(&self) -> bool {
+        self.is_expanding.load(Ordering::Relaxed)
     }
 
     /// Notes the blocks that end or change, before `new` is published. Returns whether there are any.
@@ -141,7 +151,13 @@ impl Bouncers {
     }
 
     fn stream(&self, bouncer: &Bouncer, is_startup: bool, client: Client, now_ms: u64) -> Update {
-        self.has_firewall.fetch_or(client == Client::Firewall, Ordering::Relaxed);
+        if client != Client::Other
+            && !self.is_expanding.swap(true, Ordering::Relaxed)
+            && let Err(cause) = files::replace(&self.expanding_file, b"")
+        {
+            tracing::warn!(event = "agent_bouncer_not_saved", %cause);
+        }
+
         let mut cursor = lock(&bouncer.cursor);
         let effective = Arc::clone(&self.effective.borrow());
         let (update, whole_ms) = match cursor.take() {
@@ -275,6 +291,20 @@ mod tests {
             complete.push(serde_json::from_slice::<serde_json::Value>(&bytes).is_ok());
         }
         assert_eq!(complete, [true, true, false, false, true, true]);
+    }
+
+    #[test]
+    fn restart_remembers_a_bouncer_without_ranges() {
+        let (home, set) = (tempfile::tempdir().unwrap(), watch::Sender::new(Arc::new(effective(&[]))));
+        let keys = home.path().join("keys");
+        std::fs::write(&keys, "firewall one\n").unwrap();
+        let start = || Bouncers::open(&keys, set.subscribe(), home.path()).unwrap();
+
+        for (client, is_expanding) in [(Client::Other, false), (Client::Firewall, true)] {
+            let bouncers = start();
+            bouncers.stream(&bouncers.bouncers[0], true, client, 1);
+            assert_eq!(start().is_expanding(), is_expanding);
+        }
     }
 
     #[test]

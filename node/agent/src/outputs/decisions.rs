@@ -1,5 +1,6 @@
 //! Turns blocks into the decisions of CrowdSec's Local API. The module is pure.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use cybermesh_model::subject::Net;
@@ -20,7 +21,8 @@ const DURATION_S_MAX: u64 = 10_000 * 86_400;
 pub(super) enum Client {
     /// The firewall bouncer blocks only the first address of a range, so it gets single addresses.
     Firewall,
-    /// Traefik's plugin applies `deleted` after `new`, so a value in both would be free.
+    /// Traefik's plugin applies `deleted` after `new`, so a value in both would be free. It finds no range of the
+    /// stream, so it gets single addresses too.
     Traefik,
     Other,
 }
@@ -39,7 +41,7 @@ impl Client {
     }
 
     fn view(self, blocks: impl Iterator<Item = Block>) -> Vec<Block> {
-        if self != Self::Firewall {
+        if self == Self::Other {
             return blocks.collect();
         }
         let expand = |((net, interval), count): (Block, Option<u32>)| {
@@ -52,19 +54,24 @@ impl Client {
 }
 
 /// Pairs each block with the number of its addresses, or with `None` if it exceeds a limit of the expansion.
+/// The narrowest prefixes get room first, so that a few wide ones cannot push them out. The result is ascending.
 fn with_expansion(blocks: impl Iterator<Item = Block>) -> impl Iterator<Item = (Block, Option<u32>)> {
     let mut room = EXPANDED_ADDRESSES_MAX;
-    blocks.map(move |block| match 128 - block.0.length {
+    let mut blocks = Vec::from_iter(blocks);
+    blocks.sort_by_key(|(net, _)| Reverse(net.length));
+    let mut paired = Vec::from_iter(blocks.into_iter().map(|block| match 128 - block.0.length {
         0 => (block, Some(1)),
         bits if bits <= EXPANDED_BITS_MAX && 1 << bits <= room => {
             room -= 1 << bits;
             (block, Some(1 << bits))
         }
         _ => (block, None),
-    })
+    }));
+    paired.sort_by_key(|((net, _), _)| *net);
+    paired.into_iter()
 }
 
-/// Returns the prefixes that the firewall bouncer gets as ranges.
+/// Returns the prefixes that the firewall bouncer and Traefik's stream get as ranges, and so do not block.
 pub(super) fn unexpanded(effective: &Effective) -> impl Iterator<Item = Net> {
     with_expansion(effective.blocked_nets()).filter(|(_, count)| count.is_none()).map(|((net, _), _)| net)
 }
@@ -195,11 +202,12 @@ mod tests {
     }
 
     #[test]
-    fn firewall_bouncer_gets_the_addresses_of_a_small_range_without_its_holes() {
+    fn firewall_and_traefik_get_the_addresses_of_a_small_range_without_its_holes() {
         let set = effective(&[deny("10.0.0.0/30", 2000), allow("10.0.0.1", 1000), deny("11.0.0.0/19", 2000)]);
         let update = |client| shown(&Update::whole([net("9.0.0.0/31")].into_iter(), &set, client, 1));
         let expanded = "-9.0.0.0 -9.0.0.1 -10.0.0.1 +10.0.0.0=2s +10.0.0.2=2s +10.0.0.3=2s +11.0.0.0/19=2s";
         assert_eq!(update(Client::Firewall), expanded);
+        assert_eq!(update(Client::Traefik), expanded);
         assert_eq!(
             update(Client::Other),
             "-9.0.0.0/31 -10.0.0.1 +10.0.0.0=2s +10.0.0.2/31=2s +11.0.0.0/19=2s"
@@ -211,6 +219,13 @@ mod tests {
     fn expansion_of_all_ranges_is_bounded() {
         let rules: Vec<_> = (0..33).map(|second| deny(&format!("10.{second}.0.0/20"), 9)).collect();
         assert!(unexpanded(&effective(&rules)).eq([net("10.32.0.0/20")]));
+    }
+
+    #[test]
+    fn narrow_range_is_expanded_before_wide_ones() {
+        let mut rules: Vec<_> = (0..32).map(|second| deny(&format!("10.{second}.0.0/20"), 9)).collect();
+        rules.push(deny("192.0.2.0/24", 9));
+        assert!(unexpanded(&effective(&rules)).eq([net("10.31.0.0/20")]));
     }
 
     #[test]

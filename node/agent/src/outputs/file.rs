@@ -4,7 +4,7 @@
 //! A marker in the home stands from before a write until the reload has succeeded, so a crash loses no reload.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -30,6 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const CHECK_PERIOD: Duration = Duration::from_secs(30);
 /// A reload has 30 s.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The comparison reads at most 256 MiB of a file, which is more than the largest set takes.
+const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Readers such as BIND run as other users.
 const MODE: u32 = 0o644;
 
@@ -85,10 +87,12 @@ impl FileWriter {
 
     fn write(&self, effective: &Effective) -> std::io::Result<()> {
         let FileSettings { path, format, reload } = &self.settings;
-        let old = match fs::read(path) {
-            Err(cause) if cause.kind() == ErrorKind::NotFound => None,
-            old => Some(old?),
-        };
+        let mut old: Option<Vec<u8>> = None;
+        // The folder's owner can put a link or a pipe in the file's place, which then counts as missing.
+        if fs::symlink_metadata(path).is_ok_and(|found| found.is_file()) {
+            let file = files::open_no_link(path, fs::File::options().read(true))?;
+            file.take(FILE_BYTES_MAX).read_to_end(old.insert(Vec::new()))?;
+        }
         let Some(text) = format.revise(effective, old.as_deref(), now_ms()) else { return Ok(()) };
         if reload.is_some() {
             files::open_to_append(&self.marker)?;
@@ -161,5 +165,15 @@ mod tests {
     #[tokio::test]
     async fn endless_reload_is_ended() {
         assert_eq!(reload("tail -f /dev/null", Duration::ZERO).await.unwrap_err(), "took more than 0 s");
+    }
+
+    #[tokio::test]
+    async fn pipe_or_link_in_the_files_place_is_replaced_unread() {
+        for plant in ["mkfifo list", "mkfifo pipe && ln -s pipe list"] {
+            let home = tempfile::tempdir().unwrap();
+            reload(&format!("cd '{}' && {plant}", home.path().display()), RELOAD_TIMEOUT).await.unwrap();
+            update(&writer(home.path(), "true"), &["192.0.2.1"]).await.unwrap();
+            assert_eq!(fs::read_to_string(home.path().join("list")).unwrap(), "192.0.2.1\n");
+        }
     }
 }

@@ -59,8 +59,8 @@ pub struct Outputs {
     files: Vec<(Format, watch::Receiver<Status>)>,
     first_write_wait: Duration,
     port: Option<Port>,
-    /// Whether the last update knew of a firewall bouncer.
-    had_firewall: bool,
+    /// Whether the last update knew of a bouncer that takes no ranges.
+    was_expanding: bool,
     has_applied: bool,
     changed_at: Instant,
     prefixes: IntGauge,
@@ -116,7 +116,7 @@ impl Outputs {
             files,
             first_write_wait: FIRST_WRITE_WAIT,
             port,
-            had_firewall: false,
+            was_expanding: false,
             has_applied: false,
             changed_at: Instant::now(),
             prefixes,
@@ -181,13 +181,13 @@ impl Outputs {
     /// Returns whether [`Self::apply`] would change an output or have another result, although the rules are the same.
     /// The check is cheap. It is false before the first update.
     pub async fn needs_repair(&mut self) -> bool {
-        let has_firewall = self.bouncers().is_some_and(|bouncers| bouncers.has_firewall());
+        let is_expanding = self.bouncers().is_some_and(|bouncers| bouncers.is_expanding());
         self.has_applied
             && (self.table.as_mut().is_some_and(Table::needs_repair)
                 || self.never.has_changed().unwrap_or(false)
                 || self.files.iter().any(|(_, status)| status.has_changed().unwrap_or(false))
                 || self.port.as_ref().is_some_and(|port| !port.is_open)
-                || has_firewall != self.had_firewall)
+                || is_expanding != self.was_expanding)
     }
 
     /// Returns the time at which the effective set last changed.
@@ -247,14 +247,14 @@ impl Outputs {
         }
         if port.has_lists {
             applied.add_output("lists", Format::Json.kinds());
-            add_zone_failures("lists", effective, applied);
+            add_refusals("lists", &Format::ALL, effective, applied);
         }
         let Some(bouncers) = &port.bouncers else { return };
         applied.add_output("bouncers", ADDRESS_KINDS);
-        self.had_firewall = bouncers.has_firewall();
-        if self.had_firewall {
+        self.was_expanding = bouncers.is_expanding();
+        if self.was_expanding {
             for net in decisions::unexpanded(effective) {
-                let reason = "the prefix has too many addresses for the firewall bouncer";
+                let reason = "too wide for a bouncer without ranges; use --nftables, or Traefik's live mode";
                 applied.add_failure("bouncers", Subject::of(net), reason);
             }
         }
@@ -275,17 +275,13 @@ impl Outputs {
                 Some((_, Ok(()))) => applied.add_output(&name, format.kinds()),
                 Some((_, Err(reason))) => applied.add_failure(&name, None, reason),
             }
-            if *format == Format::Rpz {
-                add_zone_failures(&name, effective, applied);
-            }
+            add_refusals(&name, &[*format], effective, applied);
         }
     }
 }
 
-fn add_zone_failures(output: &str, effective: &Effective, applied: &mut Applied) {
-    for host in render::hosts(effective) {
-        if let Some(reason) = render::zone_refusal(host) {
-            applied.add_failure(output, Some(host.clone()), reason);
-        }
+fn add_refusals(output: &str, formats: &[Format], effective: &Effective, applied: &mut Applied) {
+    for (name, reason) in formats.iter().flat_map(|format| format.refusals(effective)) {
+        applied.add_failure(output, Subject::parse("host", name), reason);
     }
 }

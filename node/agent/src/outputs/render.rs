@@ -1,11 +1,13 @@
 //! The formats of files and lists. A text has the subjects whose block has begun.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 use std::net::Ipv6Addr;
 
 use cybermesh_model::subject::{Kind, Net, Subject};
 use serde_json::json;
 
-use crate::effective::{Effective, MAPPED};
+use crate::effective::{Effective, MAPPED, domains_above};
 
 /// A host name in a zone has at most 220 bytes, which leaves 32 for the name of the zone.
 const ZONE_HOST_BYTES_MAX: usize = 220;
@@ -68,20 +70,45 @@ impl Format {
         Some(format!("{SOA_START}{serial}{SOA_END}{body}").into_bytes())
     }
 
+    /// Returns the host names that the format leaves out although it has their kind, each with the reason.
+    pub fn refusals(self, effective: &Effective) -> BTreeMap<&str, &'static str> {
+        let with_exception: BTreeSet<_> =
+            effective.exceptions.iter().flat_map(|host| domains_above(host.value.as_str())).collect();
+        let mut refusals = BTreeMap::new();
+        for (name, is_blocked) in names(effective) {
+            let has_exception = name.strip_prefix("*.").is_some_and(|domain| with_exception.contains(domain));
+            let reason = match self {
+                Self::Rpz | Self::Hosts if !is_canonical(name) => "the name is not a valid host name",
+                Self::Rpz if name.len() > ZONE_HOST_BYTES_MAX => "the name is too long for a policy zone",
+                // A name such as `1.0.0.0.0.rpz-client-ip` would block the resolver's clients.
+                Self::Rpz if name.rsplit('.').next().is_some_and(|last| last.starts_with("rpz-")) => {
+                    "the name is a trigger of policy zones"
+                }
+                Self::Hosts if is_blocked && has_exception => "the format hosts has no exceptions; use rpz",
+                _ => continue,
+            };
+            refusals.insert(name, reason);
+        }
+        refusals
+    }
+
     fn body(self, effective: &Effective) -> String {
+        let refusals = self.refusals(effective);
+        let names = names(effective).filter(|(name, _)| !refusals.contains_key(name));
         let nets = effective.blocked_nets().map(|(net, _)| net);
         match self {
             Self::Plain => nets.map(|net| format!("{net}\n")).collect(),
             Self::Nginx => nets.map(|net| format!("{net} 1;\n")).collect(),
-            Self::Hosts => hosts(effective)
-                .filter(|host| is_canonical(host))
-                .map(|host| format!("{}\n", host.value))
-                .collect(),
+            Self::Hosts => {
+                names.filter(|(_, is_blocked)| *is_blocked).map(|(name, _)| format!("{name}\n")).collect()
+            }
             Self::Rpz => {
-                let hosts = hosts(effective).filter(|host| zone_refusal(host).is_none());
-                let names = hosts.map(|host| host.value.to_string()).chain(nets.map(address_trigger));
-                let records = names.map(|name| name + " CNAME .\n");
-                std::iter::once("$TTL 5\n@ NS localhost.\n".to_owned()).chain(records).collect()
+                let addresses = nets.map(|net| (address_trigger(net), true));
+                let triggers = name_triggers(&names.collect()).into_iter().chain(addresses);
+                let records = triggers.map(|(name, is_blocked)| {
+                    name + if is_blocked { " CNAME .\n" } else { " CNAME rpz-passthru.\n" }
+                });
+                once("$TTL 5\n@ NS localhost.\n".to_owned()).chain(records).collect()
             }
             Self::Json => {
                 let nets = effective.blocked_nets().filter_map(|(net, time)| Some((Subject::of(net)?, time)));
@@ -89,7 +116,9 @@ impl Format {
                     json!({ "kind": subject.kind, "until_ms": time.until_ms, "value": subject.value })
                         .to_string()
                 });
-                format!("{{\"blocks\":[{}]}}\n", blocks.collect::<Vec<_>>().join(",\n"))
+                let blocks = blocks.collect::<Vec<_>>().join(",\n");
+                let exceptions = Vec::from_iter(effective.exceptions.iter().map(|host| &host.value));
+                format!("{{\"blocks\":[{blocks}],\"exceptions\":{}}}\n", json!(exceptions))
             }
         }
     }
@@ -101,28 +130,41 @@ fn split_zone(zone: &[u8]) -> Option<(u32, &str)> {
     Some((serial.parse().ok()?, body))
 }
 
-/// Returns the blocked host names.
-pub(super) fn hosts(effective: &Effective) -> impl Iterator<Item = &Subject> {
-    effective.blocked_subjects().map(|(subject, _)| subject).filter(|subject| subject.kind() == Kind::Host)
+/// Returns the blocked host names and their exceptions, each with whether it is blocked.
+fn names(effective: &Effective) -> impl Iterator<Item = (&str, bool)> {
+    let hosts = effective.blocked_subjects().filter(|(subject, _)| subject.kind() == Kind::Host);
+    let open = effective.exceptions.iter().map(|host| (host.value.as_str(), false));
+    hosts.map(|(host, _)| (host.value.as_str(), true)).chain(open)
 }
 
-fn is_canonical(host: &Subject) -> bool {
-    Subject::parse("host", host.value.as_str()).as_ref() == Some(host)
+fn is_canonical(name: &str) -> bool {
+    Subject::parse("host", name).is_some_and(|host| host.value.as_str() == name)
 }
 
-/// Returns why a zone cannot have this host name.
-pub(super) fn zone_refusal(host: &Subject) -> Option<&'static str> {
-    let name = host.value.as_str();
-    if !is_canonical(host) {
-        Some("the name is not a valid host name")
-    } else if name.len() > ZONE_HOST_BYTES_MAX {
-        Some("the name is too long for a policy zone")
-    } else if name.rsplit('.').next().is_some_and(|last| last.starts_with("rpz-")) {
-        // A name such as `1.0.0.0.0.rpz-client-ip` would block the resolver's clients.
-        Some("the name is a trigger of policy zones")
-    } else {
-        None
+/// Returns the names of a zone, each with whether it is blocked.
+///
+/// In DNS, a name and each domain above it hide a wider wildcard from themselves and from all names below them
+/// (RFC 4592). The zone therefore repeats that wildcard's action there.
+fn name_triggers(names: &BTreeMap<&str, bool>) -> BTreeMap<String, bool> {
+    let mut triggers = BTreeMap::new();
+    for (&name, &is_blocked) in names {
+        if inherited(names, name) == Some(is_blocked) {
+            continue;
+        }
+        triggers.insert(name.to_owned(), is_blocked);
+        for domain in once(name.trim_start_matches("*.")).chain(domains_above(name)) {
+            let Some(is_blocked) = inherited(names, domain) else { break };
+            triggers.entry(domain.to_owned()).or_insert(is_blocked);
+            triggers.entry(format!("*.{domain}")).or_insert(is_blocked);
+        }
     }
+    triggers.retain(|name, _| name.len() <= ZONE_HOST_BYTES_MAX);
+    triggers
+}
+
+/// Returns whether the narrowest wildcard above a name is blocked, if there is one.
+fn inherited(names: &BTreeMap<&str, bool>, name: &str) -> Option<bool> {
+    domains_above(name).find_map(|domain| names.get(format!("*.{domain}").as_str()).copied())
 }
 
 /// Returns the name that matches answers with an address in `net`.
@@ -182,11 +224,29 @@ mod tests {
     #[test]
     fn zone_has_no_trigger_no_directive_and_no_overlong_name_of_a_rule() {
         let long = format!("{0}.{0}.{0}.{0}", "x".repeat(60));
-        for name in ["1.0.0.0.0.rpz-client-ip", "*", "$INCLUDE secret", "a A 192.0.2.1 ;", &long] {
+        for name in
+            ["1.0.0.0.0.rpz-client-ip", "*", "*.0.rpz-ip", "$INCLUDE secret", "a A 192.0.2.1 ;", &long]
+        {
             let mut rule = deny("bad.example", 9);
             rule.subject.value = Text::new(name).unwrap();
-            assert!(zone_refusal(&rule.subject).is_some(), "{name}");
-            assert_eq!(text(Format::Rpz, &effective(&[rule])), text(Format::Rpz, &Effective::default()));
+            let set = effective(&[rule]);
+            assert!(Format::Rpz.refusals(&set).contains_key(name), "{name}");
+            assert_eq!(text(Format::Rpz, &set), text(Format::Rpz, &Effective::default()));
         }
+    }
+
+    #[test]
+    fn exception_hides_its_wildcard_from_no_other_name() {
+        let set = effective(&[
+            deny("*.a.example", 9),
+            deny("x.y.a.example", 9),
+            allow("c.b.a.example", 9),
+            deny("*.z.example", 9),
+        ]);
+        let records = "localhost.\n*.a.example CNAME .\n*.b.a.example CNAME .\n*.c.b.a.example CNAME .\n\
+            *.z.example CNAME .\nb.a.example CNAME .\nc.b.a.example CNAME rpz-passthru.\n";
+        assert!(text(Format::Rpz, &set).ends_with(records));
+        assert!(text(Format::Json, &set).ends_with("\"exceptions\":[\"c.b.a.example\"]}\n"));
+        assert_eq!(text(Format::Hosts, &set), "*.z.example\nx.y.a.example\n");
     }
 }

@@ -10,10 +10,11 @@ use tokio::net::TcpStream;
 
 use super::args::tests::parse;
 use super::*;
-use crate::effective::tests::{PATH, deny};
+use crate::effective::tests::{PATH, allow, deny};
 
 const KEY: &str = "X-Api-Key: one\r\n";
 const FIREWALL: &str = "X-Api-Key: two\r\nUser-Agent: crowdsec-firewall-bouncer/v0.0.25\r\n";
+const TRAEFIK: &str = "X-Api-Key: one\r\nUser-Agent: Crowdsec-Bouncer-Traefik-Plugin/1.7.1\r\n";
 const BOUNCERS: &str = "--listen 127.0.0.1:0 --bouncer-keys HOME/keys";
 
 struct Host {
@@ -253,13 +254,25 @@ async fn each_bouncer_has_its_cursor_and_gets_lost_deletions_after_a_restart() {
 }
 
 #[tokio::test]
-async fn wide_prefix_is_a_failure_once_a_firewall_bouncer_asks() {
-    let mut host = Host::new(BOUNCERS).await;
-    assert!(host.deny(&["198.19.0.0/16"]).await.failures.is_empty());
-    host.stream("startup=true", FIREWALL).await;
-    assert!(host.outputs.needs_repair().await);
-    let named = failures(&host.deny(&["198.19.0.0/16"]).await);
-    assert_eq!(named, ["bouncers 198.19.0.0/16: the prefix has too many addresses for the firewall bouncer"]);
+async fn wide_prefix_is_a_failure_once_a_bouncer_without_ranges_asks_for_the_stream() {
+    for bouncer in [FIREWALL, TRAEFIK] {
+        let mut host = Host::new(BOUNCERS).await;
+        host.deny(&[]).await;
+        host.ask("GET /v1/decisions?ip=2001:db8:7::1", bouncer).await;
+        assert!(host.deny(&["2001:db8:7::/64"]).await.failures.is_empty());
+        host.stream("startup=true", bouncer).await;
+        assert!(host.outputs.needs_repair().await);
+        let named = failures(&host.deny(&["2001:db8:7::/64"]).await).concat();
+        assert!(named.starts_with("bouncers 2001:db8:7::/64: too wide") && named.contains("use --nftables"));
+    }
+}
+
+#[tokio::test]
+async fn wildcard_with_an_exception_is_a_failure_of_the_format_hosts() {
+    let mut host = Host::new("--file HOME/hosts --format hosts --file HOME/zone --format rpz").await;
+    let rules = [deny("*.a.example", 9), allow("b.a.example", 9), deny("*.z.example", 9)].map(Arc::new);
+    let named = failures(&host.outputs.apply(&rules, PATH, 0, 1).await);
+    assert_eq!(named, ["file-hosts *.a.example: the format hosts has no exceptions; use rpz"]);
 }
 
 #[tokio::test]

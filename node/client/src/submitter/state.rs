@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use cybermesh_model::condition::Facts;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::rows::{KeyRow, Policies, ProducerId, RowName, Space, Stream, Terms, decode, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event::BareEvent;
+use cybermesh_proto::event_type::{is_evidence, is_exempt, is_unnumbered};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::{Code, Kid, Refusal};
@@ -27,6 +30,8 @@ pub struct StreamState {
     pub stream: Stream,
 
     pub(super) terms: Terms,
+    pub(super) owner: String,
+    pub(super) policies: InForce,
     /// The chain's limit for an event, which may be below the protocol's.
     pub(super) event_bytes_max: usize,
     /// The clauses that deny events of this key.
@@ -45,6 +50,21 @@ impl StreamState {
         self.deny_clauses.check(BareEvent::decode(event.bytes.clone())?.event())
     }
 
+    /// For a finding that the policies only ignore, returns the number of events in its smallest quota, or `u64::MAX`.
+    pub fn quota_if_ignored(&self, event: &UnsignedEvent) -> Option<u64> {
+        let bare = BareEvent::decode(event.bytes.clone()).ok()?;
+        let event = bare.event();
+        let subject = Subject::parse(&event.entity_kind, &event.entity_value)?;
+        let facts =
+            Facts::new(event, Some(&subject), &self.owner, &self.terms.groups, self.terms.standing_bp);
+        if is_exempt(&event.r#type) || is_evidence(&event.r#type) || !self.policies.only_ignores(&facts) {
+            return None;
+        }
+
+        let rates = self.policies.quotas(&facts, bare.producer()).filter_map(|(_, quota)| quota.events);
+        Some(rates.map(|rate| rate.amount).min().unwrap_or(u64::MAX))
+    }
+
     /// Returns a short hash that changes whenever [`Self::check`] may refuse other events.
     pub fn fingerprint(&self) -> String {
         let inputs = format!("{:?} {}", self.terms.types, self.deny_clauses.fingerprint());
@@ -60,7 +80,8 @@ impl StreamState {
             );
             return Err(Refusal::new(Code::EventTooLarge, note));
         }
-        if !self.terms.allows(&event.event_type) {
+        // A record must not pass for a report, which would also leave its number unused.
+        if !self.terms.allows(&event.event_type) || is_unnumbered(&event.event_type) {
             let note = format!("the gateway's key may not sign {}", event.event_type);
             return Err(Refusal::new(Code::AuthzDenyType, note));
         }
@@ -128,6 +149,8 @@ impl StateReader {
             stream: rows.get(&of_stream)?.unwrap_or_default(),
             deny_clauses: Arc::new(DenyClauses::new(&policies, key.subject.as_str(), &terms)),
             terms,
+            owner: key.subject.to_string(),
+            policies,
             event_bytes_max: rows.event_bytes_max,
             readers: Arc::new(readers.into_iter().map(|reader| (reader.name.clone(), reader)).collect()),
             bundle_size,

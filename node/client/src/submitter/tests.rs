@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use cybermesh_model::in_force::InForce;
 use cybermesh_model::rows::{Stream, Terms};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::Reach;
@@ -35,6 +36,8 @@ fn state() -> StreamState {
         stream: Stream::default(),
 
         terms,
+        owner: "sensor".into(),
+        policies: InForce::new([]),
         event_bytes_max: 1024,
         deny_clauses: Arc::default(),
         readers: Arc::default(),
@@ -62,6 +65,12 @@ fn event_beyond_the_limit_of_the_chain_is_refused() {
     let check =
         |length| state().check_admission(&unsigned("Scan.Detect.v1", length)).map_err(|refusal| refusal.code);
     assert_eq!([check(1024), check(1025)], [Ok(()), Err(Code::EventTooLarge)]);
+}
+
+#[test]
+fn record_that_poses_as_the_report_of_a_source_is_refused() {
+    let refusal = state().check_admission(&unsigned("Source.Report.v1", 0)).unwrap_err();
+    assert_eq!(refusal.code, Code::AuthzDenyType);
 }
 
 #[test]

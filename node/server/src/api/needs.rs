@@ -18,6 +18,8 @@ const HISTORY: Needs = &[(Permission::Rules, Label::Common), (Permission::Chain,
 const ANALYSIS: Needs = &[(Permission::Events, Label::Common), (Permission::Rules, Label::Common)];
 const SUBMIT: Needs = &[(Permission::Submit, Label::Common)];
 const NODE: Needs = &[(Permission::Node, Label::Common)];
+/// The checks and figures of a node cover the events, quotas and agents of all tenants.
+const HEALTH: Needs = &[(Permission::Node, Label::Mixed)];
 const AUDIT: Needs = &[(Permission::Audit, Label::Mixed)];
 /// A whole height leaves no record out.
 const HEIGHTS: Needs = &[(Permission::Records, Label::Everything), (Permission::Chain, Label::Common)];
@@ -138,8 +140,8 @@ const ROUTES: &[(&str, Needs)] = &[
     ("GET /events/stream/user", EVENTS),
     ("GET /v1/records/stream", CHAIN),
     ("GET /v1/audit", AUDIT),
-    ("GET /v1/health", NODE),
-    ("GET /v1/history", NODE),
+    ("GET /v1/health", HEALTH),
+    ("GET /v1/history", HEALTH),
 ];
 
 /// Returns the name and the needs of the gRPC method with this path.

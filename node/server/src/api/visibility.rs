@@ -181,8 +181,15 @@ impl Audience {
                 let owner = Owner::Tenant(scope.into());
                 return Self { permissions: &[Permission::Events, Permission::Submit], owner };
             }
-            // A marker tells of a command, which may have made a pending rule.
-            Space::Pending | Space::Markers => {
+            // The readers of events see the reports, and the readers of rules see the records about them.
+            Space::Sources | Space::SourceCounts => {
+                return Self {
+                    permissions: &[Permission::Events, Permission::Rules],
+                    ..Self::of_fleet(scope)
+                };
+            }
+            // A marker tells of a command, which may have made a pending rule. An offer belongs to its source.
+            Space::Pending | Space::Markers | Space::Offers => {
                 return Self { permissions: &[Permission::Rules], owner: Owner::Pending(scope.into()) };
             }
             // A producer reads its own sequence numbers, so `submit` suffices.

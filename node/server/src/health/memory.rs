@@ -18,17 +18,17 @@ pub(super) const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
 /// A row takes at most 200 bytes in the tree.
 const ROW_BYTES: u64 = 200;
-/// One unit of `rules_max` allows ten rows: an automatic, a pending and a requested rule, a budget and a marker, each with
-/// its expiry.
-const ROWS_PER_RULE: u64 = 10;
+/// One unit of `rules_max` allows 17 rows: 4.25 rules, a pending rule, an offer, a budget and a marker, each with its
+/// expiry.
+const ROWS_PER_RULE: u64 = 17;
 /// Each of the 64 streams of a key has up to 2,048 rows of marks and 257 of used sequence numbers.
 const ROWS_PER_KEY: u64 = 64 * (2048 + 257);
 /// A path with rules has a subtree, which counts as two rows, a row in its tenant's list, and a kill switch with expiry.
 const ROWS_PER_PATH: u64 = 5;
 /// An agent has four rows for its key, its own row, its record and its deadline.
 const ROWS_PER_AGENT: u64 = 7;
-/// The agents' budget in the API and their feed take up to 512 MiB, and 512 KiB for each agent of a smaller fleet.
-const FLEET_BYTES: (u64, u64) = (512 << 20, 512 << 10);
+/// The agents' budget in the API and their feed take up to 704 MiB, and 512 KiB for each agent of a smaller fleet.
+const FLEET_BYTES: (u64, u64) = (704 << 20, 512 << 10);
 /// Queues, buffers and the program take up to 512 MiB beside the tree and the caches.
 const OTHER_BYTES: u64 = 512 << 20;
 
@@ -139,10 +139,10 @@ mod tests {
             TreeLimits { parameters, tenants, keys: 2, agents: 0 }.check(128 << 20, 4 << 30)
         };
         let one = check(1, 1_000_000);
-        assert_eq!(one.seen, "with all tenants at their limits the node needs 1297 MiB, and it has 4096 MiB");
+        assert_eq!(one.seen, "with all tenants at their limits the node needs 1564 MiB, and it has 4096 MiB");
         assert_eq!(one.state, Severity::Ok);
-        assert_eq!(check(10, 1_000_000).state, Severity::Warning);
-        assert_eq!(check(10, 100_000).state, Severity::Ok);
+        assert_eq!(check(7, 1_000_000).state, Severity::Warning);
+        assert_eq!(check(7, 100_000).state, Severity::Ok);
     }
 
     #[test]

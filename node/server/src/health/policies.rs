@@ -14,8 +14,8 @@ use cybermesh_model::rows::{
 };
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
+use cybermesh_service::metrics::added;
 use cybermesh_state::store::Version;
-use prometheus::core::Collector;
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::memory::for_each_row;
@@ -81,25 +81,22 @@ impl Rows {
 
 impl Gauges {
     pub(super) fn new(registry: &Registry) -> prometheus::Result<Self> {
-        let by = |name, help, label| IntGaugeVec::new(Opts::new(name, help), &["tenant", "policy", label]);
-        let gauges = Self {
+        let by = |name, help, label| {
+            added(registry, IntGaugeVec::new(Opts::new(name, help), &["tenant", "policy", label])?)
+        };
+        let gauge = |name, help| added(registry, IntGauge::new(name, help)?);
+        Ok(Self {
             matches: by("cybermesh_policy_matches", "Events that matched in this revision", "clause")?,
             rules: by("cybermesh_policy_rules", "Automatic rules that were asked for", "result")?,
             usage: by("cybermesh_quota_usage_percent", "The highest usage of a quota", "quota")?,
-            usage_max: IntGauge::new(QUOTA_USED, "The highest usage of all quotas")?,
-            doubted: IntGauge::new(DOUBTED_KEYS, "Keys with over a third of their recent rules refuted")?,
-            held_back: IntCounter::new(HELD_BACK, "Automatic rules that a limit left pending")?,
+            usage_max: gauge(QUOTA_USED, "The highest usage of all quotas")?,
+            doubted: gauge(DOUBTED_KEYS, "Keys with over a third of their recent rules refuted")?,
+            held_back: added(
+                registry,
+                IntCounter::new(HELD_BACK, "Automatic rules that a limit left pending")?,
+            )?,
             held_back_before: OnceLock::new(),
-        };
-        let lists = [&gauges.matches, &gauges.rules, &gauges.usage];
-        lists.into_iter().try_for_each(|list| registry.register(Box::new(list.clone())))?;
-        let singles: [Box<dyn Collector>; 3] = [
-            Box::new(gauges.doubted.clone()),
-            Box::new(gauges.usage_max.clone()),
-            Box::new(gauges.held_back.clone()),
-        ];
-        singles.into_iter().try_for_each(|single| registry.register(single))?;
-        Ok(gauges)
+        })
     }
 
     pub(super) fn set(&self, rows: &Rows, now_ms: u64) {

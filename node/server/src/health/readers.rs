@@ -1,6 +1,7 @@
 //! Measures how long the keys of each reader last, for the metrics and the alert `ReaderKeysEnding`.
 
 use cybermesh_proto::reader::Reader;
+use cybermesh_service::metrics::added;
 use cybermesh_service::time::now_ms;
 use cybermesh_state::StateReader;
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
@@ -14,13 +15,11 @@ pub(super) fn counter(
     state: &StateReader,
     registry: &Registry,
 ) -> prometheus::Result<impl Fn() + Send + Sync + use<>> {
-    let by_reader = |name, help| IntGaugeVec::new(Opts::new(name, help), &["tenant", "reader"]);
+    let by_reader =
+        |name, help| added(registry, IntGaugeVec::new(Opts::new(name, help), &["tenant", "reader"])?);
     let periods = by_reader("cybermesh_reader_periods_left", "A reader's periods from now on")?;
     let seconds = by_reader("cybermesh_reader_seconds_left", "The time until a reader has no key")?;
-    let ending = IntGauge::new(ENDING_READERS, "Readers with at most one period left")?;
-    registry.register(Box::new(periods.clone()))?;
-    registry.register(Box::new(seconds.clone()))?;
-    registry.register(Box::new(ending.clone()))?;
+    let ending = added(registry, IntGauge::new(ENDING_READERS, "Readers with at most one period left")?)?;
     let state = state.clone();
     Ok(move || {
         let (version, now) = (state.current(), now_ms());

@@ -11,6 +11,8 @@ pub(super) const OLDEST_WAITING: &str = "cybermesh_engine_oldest_waiting_seconds
 pub(super) const DISK_FREE: &str = "cybermesh_disk_free_bytes";
 pub(super) const EVENTS_KEPT: &str = r#"cybermesh_storage_kept_seconds{window="events"}"#;
 pub(super) const SILENT_AGENTS: &str = "cybermesh_agents_silent";
+pub(super) const SILENT_SOURCES: &str = "cybermesh_sources_silent";
+pub(super) const SOURCES_BEHIND: &str = r#"cybermesh_sources{state="behind"}"#;
 pub(super) const ENDING_READERS: &str = "cybermesh_readers_ending";
 pub(super) const HELD_BACK: &str = "cybermesh_policy_held_back_total";
 pub(super) const DOUBTED_KEYS: &str = "cybermesh_policy_doubted_keys";

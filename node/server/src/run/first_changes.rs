@@ -1,7 +1,7 @@
 //! Submits the governance transactions that the administrators signed when they created the chain.
 //!
-//! Only the first node's home has them, so no block contains one twice. A file stays until its transaction is decided,
-//! also across restarts. The chain checks these transactions like all others.
+//! Only the first node's home has them, so no block contains one twice. A file stays until its transaction is applied,
+//! also across restarts, and a failure renames it to `*.failed`. The chain checks these transactions like all others.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,22 +31,31 @@ pub(super) async fn run(folder: PathBuf, engine: EngineHandle, mut stopped: watc
             continue;
         }
         for file in std::mem::take(&mut open) {
-            match submit(&engine, &file).await {
-                Ok(Some(Code::GovernanceApplied)) => {
+            let settled = match submit(&engine, &file).await {
+                Ok(None) => {
+                    open.push(file);
+                    continue;
+                }
+                Ok(Some(Code::GovernanceApplied | Code::GovernanceRepeated)) => {
                     tracing::info!(event = "first_change_decided", file = %file.display());
+                    fs::remove_file(&file)
                 }
-                Ok(Some(code)) => {
-                    let (code, cause) = (code.name(), code.meaning());
-                    tracing::error!(event = "first_change_failed", file = %file.display(), code, cause);
-                }
-                Ok(None) => open.push(file),
-                Err(cause) => tracing::error!(event = "first_change_failed", file = %file.display(), cause),
+                Ok(Some(code)) => mark_failed(&file, &format!("{}: {}", code.name(), code.meaning())),
+                Err(cause) => mark_failed(&file, &cause),
+            };
+            if let Err(cause) = settled {
+                tracing::error!(event = "first_change_failed", file = %file.display(), %cause);
             }
         }
     }
 }
 
-/// Returns the final outcome once the transaction has one, and then removes its file.
+fn mark_failed(file: &Path, cause: &str) -> std::io::Result<()> {
+    tracing::error!(event = "first_change_failed", file = %file.display(), cause);
+    fs::rename(file, file.with_extension("failed"))
+}
+
+/// Returns the final outcome once the transaction has one.
 async fn submit(engine: &EngineHandle, file: &Path) -> Result<Option<Code>, String> {
     let bytes = files::read(file, GOVERNANCE_BYTES_MAX).map_err(|failure| failure.to_string())?;
     let outcome = match engine.submit(Submitter::Principal(Digest::ZERO), ItemKind::Governance, bytes).await {
@@ -59,9 +68,6 @@ async fn submit(engine: &EngineHandle, file: &Path) -> Result<Option<Code>, Stri
         }
         Err(refusal) => return Err(refusal.to_string()),
     };
-    if outcome.is_some() {
-        fs::remove_file(file).map_err(|error| error.to_string())?;
-    }
     Ok(outcome)
 }
 

@@ -10,7 +10,7 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event_type::VERDICTS;
 use cybermesh_proto::scope::{prefixes, tenant_of};
 use cybermesh_proto::{Code, Height};
-use prometheus::core::Collector;
+use cybermesh_service::metrics::added;
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, Opts, Registry};
 
 use super::block::{Acknowledgement, CertifiedBlock, NewRule};
@@ -39,14 +39,24 @@ pub(super) struct Metrics {
 /// Returns each action with each origin that a rule can have.
 pub(crate) fn rule_kinds() -> impl Iterator<Item = (RuleAction, Origin)> {
     let all = RuleAction::ALL.iter().flat_map(|action| Origin::ALL.iter().map(|origin| (*action, *origin)));
-    all.filter(|(action, origin)| action.blocks() || *origin == Origin::Requested)
+    all.filter(|(action, origin)| match origin {
+        Origin::Requested => true,
+        Origin::Policy => action.blocks(),
+        Origin::List => matches!(action, RuleAction::Deny | RuleAction::Allow),
+        Origin::Shared => *action == RuleAction::Deny,
+    })
 }
 
 impl Metrics {
     pub(super) fn new(registry: &Registry, labels: TenantLabels) -> prometheus::Result<Self> {
-        let counters = |name, help, labels: &[&str]| IntCounterVec::new(Opts::new(name, help), labels);
-        let delay =
-            |name, help| Histogram::with_opts(HistogramOpts::new(name, help).buckets(DELAY_SECONDS.into()));
+        let counters =
+            |name, help, labels: &[&str]| added(registry, IntCounterVec::new(Opts::new(name, help), labels)?);
+        let delay = |name, help| {
+            added(
+                registry,
+                Histogram::with_opts(HistogramOpts::new(name, help).buckets(DELAY_SECONDS.into()))?,
+            )
+        };
         let mut metrics = Self {
             outcomes: counters("cybermesh_outcomes_total", "Outcomes of events", &["tenant", "code"])?,
             verdicts: counters("cybermesh_verdicts_total", "Applied verdicts", &["tenant", "verdict"])?,
@@ -60,14 +70,6 @@ impl Metrics {
             causes: BTreeMap::new(),
             order: VecDeque::new(),
         };
-        let all: [Box<dyn Collector>; 5] = [
-            Box::new(metrics.outcomes.clone()),
-            Box::new(metrics.verdicts.clone()),
-            Box::new(metrics.rules.clone()),
-            Box::new(metrics.rule_delay.clone()),
-            Box::new(metrics.enforcement_delay.clone()),
-        ];
-        all.into_iter().try_for_each(|metric| registry.register(metric))?;
         metrics.set_labels(labels);
         Ok(metrics)
     }

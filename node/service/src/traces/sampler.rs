@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::domain::Domain;
-use cybermesh_proto::hash::tagged;
+use cybermesh_proto::event::event_id;
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::{Digest, Height, ItemId};
 use hex::FromHex;
@@ -70,7 +69,7 @@ impl Sampler {
     /// Samples an event in the gateway, which signs for one tenant whatever the event says.
     pub(super) fn sample_unsigned(&mut self, event: &[u8], now_us: u64) -> Option<Trace> {
         let traceparent = EventFields::decode(event).ok()?.trace.traceparent;
-        self.sample((Height::ZERO, now_us), ItemId(tagged(Domain::EVENT_ID, event)), "", &traceparent)
+        self.sample((Height::ZERO, now_us), event_id(event), "", &traceparent)
     }
 
     /// Returns the trace of each record of a height. A rule belongs to a traced event of its height on which it rests.

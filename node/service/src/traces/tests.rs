@@ -1,7 +1,9 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
 
+use cybermesh_proto::event::event_id;
 use cybermesh_proto::hash::sha256;
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Height, ItemId};
 use prometheus::Registry;
 
@@ -31,6 +33,14 @@ fn event(number: u32) -> ItemId {
 
 fn trace(height: u64, traceparent: &str) -> Trace {
     sampler(Some("always_on"), None).sample((Height::new(height), 0), event(0), "acme", traceparent).unwrap()
+}
+
+#[test]
+fn gateway_puts_an_event_with_a_payload_into_the_trace_of_its_id() {
+    let event = Event { tenant: "acme".into(), payload: vec![7; 9].into(), ..Event::default() };
+    let bytes = prost::Message::encode_to_vec(&event);
+    let trace = sampler(Some("always_on"), None).sample_unsigned(&bytes, 0).unwrap();
+    assert_eq!(trace.id, event_id(&bytes).0.as_bytes()[..16]);
 }
 
 #[test]

@@ -73,8 +73,7 @@ impl ProvenRights {
     }
 
     async fn row<R: Row>(&mut self, space: Space, name: &str) -> Result<Option<R>, Failure> {
-        let row = self.client.row(keys::by_name(space, name), self.decision.height.get()).await?;
-        row.proof.value.map(|value| read(value.as_slice())).transpose()
+        self.client.row(keys::by_name(space, name), self.decision.height.get()).await?.read()
     }
 
     /// Returns all rows of the space of roles or of principals, with their names.

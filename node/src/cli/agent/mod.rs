@@ -14,7 +14,7 @@ use cybermesh_service::process::block_on;
 use super::output::{Answer, IS_LOG, note_dev};
 use crate::local::{AGENT_HOME, pointer};
 
-pub(super) use dev::{first_ticket, prepare};
+pub(super) use dev::{enrol_first, first_ticket, prepare};
 
 #[derive(Args)]
 pub(super) struct Agent {

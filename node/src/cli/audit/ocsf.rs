@@ -72,8 +72,8 @@ fn classify(record: &Record) -> (u32, u32) {
         ("rule", "lift") => (ENTITY_MANAGEMENT, DELETE),
         // A pending rule creates and deletes no rule.
         ("rule", _) => (ENTITY_MANAGEMENT, OTHER),
-        ("agent", "agent.enrolled") => (ENTITY_MANAGEMENT, CREATE),
-        ("agent", "agent.removed") => (ENTITY_MANAGEMENT, DELETE),
+        ("agent", "agent.enrolled" | "source.added") => (ENTITY_MANAGEMENT, CREATE),
+        ("agent", "agent.removed" | "source.removed") => (ENTITY_MANAGEMENT, DELETE),
         ("validator", _) => (ENTITY_MANAGEMENT, SUSPEND),
         ("governance" | "verdict" | "agent", _) => (ENTITY_MANAGEMENT, UPDATE),
         _ => (BASE_EVENT, OTHER),
@@ -140,6 +140,7 @@ mod tests {
             ("agent", "agent.enrolled", "ok", "", 300_401),
             ("agent", "node_reachability.transition", "ok", "", 300_403),
             ("agent", "agent.removed", "ok", "", 300_404),
+            ("agent", "source.removed", "ok", "", 300_404),
             ("validator", "quarantine", "ok", "", 300_412),
             ("node_log", "report", "ok", "", 99),
             ("rules_left_out", "skip", "ok", "", 99),

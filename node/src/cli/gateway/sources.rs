@@ -33,7 +33,7 @@ pub(super) struct SourceArgs {
     /// Read the failed logins in a text log such as auth.log, or with `journal` in the journal.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     sshd: Option<String>,
-    /// Read the file that CyberMesh's action for fail2ban writes.
+    /// Read the failures and bans in fail2ban.log.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     fail2ban: Option<String>,
     /// Read OCSF findings, one on each line.

@@ -6,7 +6,7 @@
 use clap::Args;
 use cybermesh_client::Cluster;
 use cybermesh_model::policy::Policy;
-use cybermesh_model::rows::Mode;
+use cybermesh_model::rows::{Mode, Space};
 use cybermesh_proto::message::pb::control::v1::SetPolicy;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::encode_canonical;
@@ -54,6 +54,11 @@ pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
     let cluster = signing.nodes.find()?;
     let tenant = policy.id.tenant.as_str();
     let proven = cluster.read(|state| Proven::read(state, Some(tenant))).await?;
+    // A tenant that later took a misspelt name would get the consent.
+    for partner in policy.clauses.iter().flat_map(|clause| &clause.partners).chain(&policy.share_with) {
+        cluster.read(|state| state.tenants(Space::Policies, Some(partner.as_str()))).await?;
+    }
+
     let id = &policy.id;
     if *shadow && proven.current().any(|old| old.policy.id == *id && old.mode == Mode::Enabled) {
         let what = format!("{id} is enabled, and a shadow of the same name would stop it and lift its rules");

@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use clap::Args;
 use cybermesh_answers::json::names::ruleaction;
 use cybermesh_keys::Fast;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::message::pb::control::v1::{EventRecord, RuleRecord};
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId};
@@ -139,7 +140,8 @@ fn rule_row(value: &[u8], subject: &str, height: Height) -> Option<Vec<String>> 
     let leaf = record_from_bytes(value).ok()?.leaf?;
     let rule = cybermesh_api::pb::Rule::from(RuleRecord::decode(leaf.value.as_slice()).ok()?);
 
-    if rule.value != subject {
+    let attacker = Subject::parse("ip", subject).map(|address| address.of_attacker());
+    if rule.value != subject && attacker.is_none_or(|attacker| attacker.value.as_str() != rule.value) {
         return None;
     }
     let what = format!("{} {} {}", ruleaction::of(rule.action), rule.kind, rule.value);
@@ -219,4 +221,25 @@ fn outcome(record: &[u8]) -> Option<(ItemId, Code)> {
     let event = EventRecord::decode(leaf.value.as_slice()).ok()?;
     let code = u16::try_from(event.outcome).ok().and_then(Code::from_number)?;
     Some((Digest::from_slice(&event.event_id).map(ItemId)?, code))
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::message::pb::control::v1::{self as control, ControlRecord, Leaf};
+
+    use super::*;
+
+    #[test]
+    fn ipv6_address_finds_the_rule_of_its_64() {
+        let subject = control::Subject { kind: "cidr".into(), value: "2001:db8:0:1::/64".into() };
+        let rule = RuleRecord { subject: Some(subject), expires_at_ms: 1, ..RuleRecord::default() };
+        let value = rule.encode_to_vec();
+        let leaf = Leaf { topic: "control.policy.v1".into(), seq: 1, value, ..Leaf::default() };
+        let record = ControlRecord { leaf: Some(leaf), ..ControlRecord::default() }.encode_to_vec();
+
+        let finds = |subject| rule_row(&record, subject, Height::new(1)).is_some();
+        assert!(finds("2001:db8:0:1::/64"));
+        assert!(finds("2001:db8:0:1::7"));
+        assert!(!finds("2001:db8:0:2::7"));
+    }
 }

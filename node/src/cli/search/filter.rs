@@ -68,7 +68,7 @@ pub(in crate::cli) struct Filter {
     /// Select the events about this resource.
     #[arg(long, value_name = "URN")]
     resource: Option<String>,
-    /// Select the events about this subject, such as 203.0.113.66.
+    /// Select the events about this subject, such as 203.0.113.66. An IPv6 address also finds its /64.
     #[arg(long)]
     subject: Option<String>,
     /// The kind of --subject, such as user. Addresses, prefixes and hosts need no --kind. Without --subject, select

@@ -45,6 +45,8 @@ fn by(change: &pb::RuleChange, rule: &pb::Rule) -> Option<String> {
     match (change.change(), &change.by) {
         (pb::Change::Expired, _) => None,
         (_, Some(person)) => Some(person.clone()),
+        // A partner's withdrawal also ends a shared rule.
+        (pb::Change::Lifted, None) if rule.origin() == pb::RuleOrigin::Shared => Some("the cluster".into()),
         (pb::Change::Lifted, None) => Some("the administrators".into()),
         (_, None) => Some(creator(rule)),
     }

@@ -2,7 +2,7 @@
 
 use cybermesh_proto::access::is_principal;
 use cybermesh_proto::audit::{AgentChange, AuditEntry, Reachability, RuleChange};
-use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::scope::{source_of, tenant_of};
 
 /// The readable form of an audit entry. A field that does not apply is empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -56,6 +56,8 @@ impl AuditFields {
                 let path = if tenant == scope.as_str() { String::new() } else { format!(" in {scope}") };
                 let by = match fact("origin").as_str() {
                     "policy" => "a policy",
+                    "list" => "a list",
+                    "shared" => "partners",
                     _ => "a request",
                 };
                 let reason = format!("{}{path}, by {by}", fact("action"));
@@ -85,8 +87,11 @@ impl AuditFields {
     }
 }
 
-const fn cause(change: &AgentChange) -> &'static str {
+fn cause(change: &AgentChange) -> &'static str {
+    let is_source = source_of(change.agent.as_str()).is_some();
     match (change.from, change.to) {
+        (_, Reachability::Healthy) if is_source => "by a report",
+        (_, Reachability::Absent) if is_source => "by a last report or a week of silence",
         (Reachability::Absent, _) => "by a ticket",
         (_, Reachability::Absent) => "by an administrator",
         (_, Reachability::Healthy) => "by an acknowledgement",

@@ -178,7 +178,10 @@ impl pb::GetRowRequest {
 
 impl Question for pb::GetRowRequest {
     fn answer(&self, state: &mut State<'_>) -> Result<pb::Row, Error> {
-        let name = self.name(state)?;
+        let mut name = self.name(state)?;
+        if let RowName::Subject(tenant, subject) = &mut name {
+            *subject = state.scored_as(tenant, subject)?;
+        }
         let key = name.key();
         let mut row = pb::Row {
             key: key.clone(),

@@ -1,16 +1,17 @@
-//! The keys that sign events, with their conduct and their quotas.
+//! The keys that sign events, with their sources, their conduct and their quotas.
 
 use std::collections::BTreeMap;
 
-use cybermesh_model::rows::{Conduct, KeyRow, Meter, ProducerId, Space, Usage, keys};
+use cybermesh_model::rows::{Conduct, KeyRow, Meter, ProducerId, SourceRow, Space, Usage, keys};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event_type::is_reserved;
 use cybermesh_proto::genesis::Role;
+use cybermesh_proto::scope::source_of;
 use cybermesh_proto::{Digest, Kid};
 
 use crate::page::Page;
 use crate::state::whole;
-use crate::{Error, Question, State, parse_scope, pb};
+use crate::{Error, Question, State, at, parse_scope, pb};
 
 /// Below this conduct, the ready policies only propose.
 pub const DOUBTED_BELOW_BP: u64 = 6666;
@@ -43,6 +44,7 @@ impl Question for pb::ListDetectorsRequest {
                 doubted: conduct.bp(state.now_ms) < DOUBTED_BELOW_BP,
                 quarantined: conduct.quarantined,
                 quota: used.max_by_key(|usage| usage.percent).cloned(),
+                sources: sources(state, &key, kid)?,
                 activity: Some(pb::Activity::default()),
             }))
         })?;
@@ -65,6 +67,29 @@ impl Question for pb::ListDetectorsRequest {
         answer.as_of.get_or_insert_default().complete_since =
             word.as_of.and_then(|as_of| as_of.complete_since);
     }
+}
+
+/// Returns the sources whose last report a key has signed.
+fn sources(state: &mut State<'_>, key: &KeyRow, kid: Kid) -> Result<Vec<pb::DetectorSource>, Error> {
+    if !state.may_read(Space::Sources, key.tenant.as_str()) {
+        return Ok(Vec::new());
+    }
+    let of_owner = keys::whole(keys::source(key.tenant.as_str(), key.subject.as_str(), ""));
+    Ok(state.find(of_owner, &|row: &SourceRow| row.kid == kid)?.iter().filter_map(source).collect())
+}
+
+fn source(row: &SourceRow) -> Option<pb::DetectorSource> {
+    let (read, filtered, refused, dropped) = row.counts;
+    Some(pb::DetectorSource {
+        name: source_of(row.watch.path.as_str())?.1.into(),
+        state: row.state()?.into(),
+        reported_at: at(row.at_ms),
+        read,
+        filtered,
+        refused,
+        dropped,
+        unread_age_ms: row.unread_age_ms,
+    })
 }
 
 /// Returns the fullest quota in force of each key of a tenant. `None` stands for the quotas that all keys share.

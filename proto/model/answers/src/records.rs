@@ -150,7 +150,8 @@ impl From<control::RuleRecord> for pb::Rule {
         let dated =
             Self { made_at: at(change.made_at_ms), expires_at: at(change.expires_at_ms), ..Self::default() };
         let rests_on = change.rests_on.iter().map(hex::encode).collect();
-        Self { kind, value, action, scope, priority, origin, reason, rests_on, cause, lifted, ..dated }
+        let list = crate::optional(&change.list);
+        Self { kind, value, action, scope, priority, origin, reason, rests_on, cause, lifted, list, ..dated }
     }
 }
 
@@ -161,6 +162,7 @@ fn agent(record: control::AgentRecord) -> Option<pb::AgentChange> {
     let action = change.action().into();
     Some(pb::AgentChange {
         path: record.agent,
+        is_source: record.is_source,
         action,
         from: record.from,
         to: record.to,
@@ -295,7 +297,7 @@ mod tests {
         let record =
             control::AgentRecord { agent: "acme/a".into(), from: 1, to: 2, at_ms: 5, ..Default::default() };
         let action = "node_reachability.transition";
-        let expected = json!({ "path": "acme/a", "action": action, "from": "healthy", "to": "stale", "at": "1970-01-01T00:00:00.005Z" });
+        let expected = json!({ "path": "acme/a", "is_source": false, "action": action, "from": "healthy", "to": "stale", "at": "1970-01-01T00:00:00.005Z" });
         assert_eq!(rendered(Topic::Agents, record.encode_to_vec())["agent"], expected);
 
         let agent = Scope::new("acme/a").unwrap();

@@ -20,8 +20,10 @@ const SWITCHES_MAX: usize = 16;
 impl From<&RuleRow> for pb::Rule {
     fn from(row: &RuleRow) -> Self {
         let cause = row.cause.as_ref().map(RuleCause::from);
-        let reason = match &cause {
-            Some(cause) if row.reason.as_slice().is_empty() => cause.describe(),
+        let reason = match (&cause, &row.list) {
+            (_, Some(list)) if row.reason.as_slice().is_empty() => format!("list {list}"),
+            (_, Some(list)) => format!("list {list}: {}", String::from_utf8_lossy(row.reason.as_slice())),
+            (Some(cause), _) if row.reason.as_slice().is_empty() => cause.describe(),
             _ => String::from_utf8_lossy(row.reason.as_slice()).into(),
         };
         Self {
@@ -37,14 +39,23 @@ impl From<&RuleRow> for pb::Rule {
             rests_on: texts(&row.rests_on),
             cause: cause.map(Into::into),
             by: row.by.map(|kid| kid.to_string()),
+            list: row.list.as_ref().map(ToString::to_string),
             ..Self::default()
         }
     }
 }
 
 impl From<RuleCause> for pb::RuleCause {
-    fn from(RuleCause { policy, revision, clause, count, offence, keys, .. }: RuleCause) -> Self {
-        Self { policy, revision, clause, count, offence, keys: keys.iter().map(hex::encode).collect() }
+    fn from(RuleCause { policy, revision, clause, count, offence, keys, partners, .. }: RuleCause) -> Self {
+        Self {
+            policy,
+            revision,
+            clause,
+            count,
+            offence,
+            keys: keys.iter().map(hex::encode).collect(),
+            partners,
+        }
     }
 }
 

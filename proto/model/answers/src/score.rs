@@ -27,12 +27,22 @@ pub(crate) struct Scored {
 }
 
 impl State<'_> {
+    /// Returns the subject whose row has the score of `subject`: the /64, if only that has a row in this tenant.
+    pub(crate) fn scored_as(&mut self, tenant: &str, subject: &Subject) -> Result<Subject, Error> {
+        let attacker = subject.of_attacker();
+        let is_wider = attacker != *subject
+            && self.value(&keys::score(tenant, subject))?.is_none()
+            && self.value(&keys::score(tenant, &attacker))?.is_some();
+        Ok(if is_wider { attacker } else { subject.clone() })
+    }
+
     /// Returns the rows of a subject. The highest score comes first.
     pub(crate) fn scores(&mut self, tenants: &[String], subject: &Subject) -> Result<Vec<Scored>, Error> {
         let parameters = self.parameters()?;
         let mut scores = Vec::new();
         for tenant in tenants.iter().cloned() {
-            scores.extend(self.row(&keys::score(&tenant, subject))?.map(|row| Scored { tenant, row }));
+            let key = keys::score(&tenant, &self.scored_as(&tenant, subject)?);
+            scores.extend(self.row(&key)?.map(|row| Scored { tenant, row }));
         }
         scores.sort_by_key(|scored| Reverse(scored.row.score(self.now_ms, &parameters).bp));
         scores.truncate(SCORES_MAX);

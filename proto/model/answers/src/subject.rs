@@ -136,7 +136,8 @@ fn why_no_rule(
     if !answer.other_rules.is_empty() {
         return Ok("a kill switch suspends its automatic rule".into());
     }
-    let is_exact = |rule: &pb::Rule| rule.value == answer.value;
+    let is_exact =
+        |rule: &pb::Rule| Subject::parse(&rule.kind, &rule.value).is_some_and(|own| subject.finds(&own));
     if let Some(pending) = answer.pending_rules.iter().find(|pending| pending.rule.iter().any(is_exact)) {
         return Ok(format!("its rule is pending ({}); see `cybermesh rule approve`", pending.held));
     }
@@ -242,6 +243,8 @@ mod tests {
             by: None,
             height: Height::ZERO,
             cause: None,
+            list: None,
+            is_shareable: false,
         }
     }
 

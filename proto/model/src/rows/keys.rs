@@ -146,24 +146,20 @@ pub fn stream(producer: ProducerId<'_>, stream: u32) -> Key {
     scoped(Space::Streams, producer.tenant, &[producer.kid.0.as_bytes(), &stream.to_be_bytes()])
 }
 
+fn in_stream(space: Space, producer: ProducerId<'_>, stream: u32, rest: &[u8]) -> Key {
+    scoped(space, producer.tenant, &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), rest])
+}
+
 /// Returns the key of a chunk's bitmap.
 #[must_use]
 pub fn chunk(producer: ProducerId<'_>, stream: u32, chunk: u64) -> Key {
-    scoped(
-        Space::Chunks,
-        producer.tenant,
-        &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), &chunk.to_be_bytes()],
-    )
+    in_stream(Space::Chunks, producer, stream, &chunk.to_be_bytes())
 }
 
 /// Returns the key of a group's marks.
 #[must_use]
 pub fn marks(producer: ProducerId<'_>, stream: u32, group: u64) -> Key {
-    scoped(
-        Space::Marks,
-        producer.tenant,
-        &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), &group.to_be_bytes()],
-    )
+    in_stream(Space::Marks, producer, stream, &group.to_be_bytes())
 }
 
 /// Returns the key of a subject's row in a tenant.
@@ -199,8 +195,16 @@ impl RuleRow {
     /// Returns the key of the rule's row.
     #[must_use]
     pub fn key(&self) -> Key {
-        rule(&self.subject, self.scope.as_str(), self.origin, self.action.into())
+        let mut key = rule(&self.subject, self.scope.as_str(), self.origin, self.action.into());
+        key.extend(self.list.iter().flat_map(|list| list.as_str().bytes()));
+        key
     }
+}
+
+/// Returns the key of a tenant's offer.
+#[must_use]
+pub fn offer(tenant: &str, subject: &Subject) -> Key {
+    about(Space::Offers, tenant, subject, &[])
 }
 
 /// Returns the range of the pending rules for one subject, scope and action.
@@ -211,12 +215,15 @@ pub fn pending_rules(subject: &Subject, scope: &str, action: u8) -> Bounds {
     (bound(0), bound(1))
 }
 
-/// Returns the key under which a rule is proposed. Operators and each policy have one key each.
+/// Returns the key under which a rule is proposed. Operators, each policy and each list have keys of their own.
 #[must_use]
 pub fn pending(rule: &RuleRow) -> Key {
     let mut key = pending_rules(&rule.subject, rule.scope.as_str(), rule.action.into()).0;
     key.push(rule.origin.into());
-    if let (Origin::Policy, Some(cause)) = (rule.origin, &rule.cause) {
+    key.extend(rule.list.iter().flat_map(|list| list.as_str().bytes()));
+    if rule.origin.is_automatic()
+        && let Some(cause) = &rule.cause
+    {
         key.extend(cause.policy.to_string().bytes());
     }
     key
@@ -240,22 +247,18 @@ pub fn activity(tenant: &str, policy: &PolicyId) -> Key {
     of_policy(Space::Activity, tenant, policy)
 }
 
-/// Returns the key of a budget. `part` names a family or a /48.
+/// Returns the key of a budget. `part` names a family or a /48, and `holders` has the ids of keys, or one hash of partners.
 #[must_use]
-pub fn budget(tenant: &str, policy: &PolicyId, holders: &[Kid], part: &str) -> Key {
+pub fn budget(tenant: &str, policy: &PolicyId, holders: &[Digest], part: &str) -> Key {
     let mut key = [&of_policy(Space::Budgets, tenant, policy), &[0][..], part.as_bytes(), &[0]].concat();
-    key.extend(holders.iter().flat_map(|kid| kid.0.as_bytes()));
+    key.extend(holders.iter().flat_map(Digest::as_bytes));
     key
 }
 
 /// Returns the key of the marker of a stream's commands about one target.
 #[must_use]
 pub fn marker(producer: ProducerId<'_>, stream: u32, target: &Digest) -> Key {
-    scoped(
-        Space::Markers,
-        producer.tenant,
-        &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), target.as_bytes()],
-    )
+    in_stream(Space::Markers, producer, stream, target.as_bytes())
 }
 
 /// Returns the key of an account's usage.
@@ -288,8 +291,7 @@ pub fn matching_rules(scope: &str, subject: &Subject) -> Vec<Bounds> {
     covering(subject).iter().chain(&[Subject::automatic_rules()]).map(range).collect()
 }
 
-/// Returns the subject, followed by all enclosing prefixes from longest to shortest if it is an address or
-/// prefix.
+/// Returns the subject, followed by all enclosing prefixes or wildcards, from longest to shortest.
 #[must_use]
 pub fn covering(subject: &Subject) -> Vec<Subject> {
     let value = subject.value.as_str();
@@ -298,7 +300,7 @@ pub fn covering(subject: &Subject) -> Vec<Subject> {
         Kind::Cidr => {
             value.split_once('/').map_or((value, None), |(address, length)| (address, length.parse().ok()))
         }
-        _ => return vec![subject.clone()],
+        _ => return std::iter::once(subject.clone()).chain(subject.wildcards()).collect(),
     };
     let Ok(address) = address.parse::<IpAddr>() else {
         return vec![subject.clone()];
@@ -360,6 +362,18 @@ pub fn peer(ticket: &Kid, path: &str) -> Key {
 pub fn read_by_agent(path: &str, peers_of: Option<&Kid>) -> Vec<Key> {
     let rules = prefixes(path).map(|scope| subtree(Space::Rules, scope));
     rules.chain(peers_of.map(|ticket| peers(tenant_of(path), ticket))).collect()
+}
+
+/// Returns the key of a source. With an empty name, the result is the prefix of all sources of the owner.
+#[must_use]
+pub fn source(tenant: &str, owner: &str, name: &str) -> Key {
+    scoped(Space::Sources, tenant, &[owner.as_bytes(), &[0], name.as_bytes()])
+}
+
+/// Returns the key of the number of an owner's sources.
+#[must_use]
+pub fn source_count(tenant: &str, owner: &str) -> Key {
+    scoped(Space::SourceCounts, tenant, &[owner.as_bytes()])
 }
 
 /// Returns the key of an agent's deadline. Deadlines sort by time.
@@ -429,11 +443,7 @@ pub fn seen(valid_until: u64, id: &ItemId) -> Key {
 /// Returns the key of the redrive state of a sequence number.
 #[must_use]
 pub fn redriven(producer: ProducerId<'_>, stream: u32, seq: u64) -> Key {
-    scoped(
-        Space::Redriven,
-        producer.tenant,
-        &[producer.kid.0.as_bytes(), &stream.to_be_bytes(), &seq.to_be_bytes()],
-    )
+    in_stream(Space::Redriven, producer, stream, &seq.to_be_bytes())
 }
 
 /// Returns the key of a height's roots. The rows form a ring buffer, so new heights overwrite old heights.
@@ -449,32 +459,4 @@ fn about(space: Space, scope: &str, Subject { kind, value }: &Subject, end: &[u8
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_is_covered_by_itself_and_all_its_prefixes() {
-        let names = |kind, value| {
-            let all = covering(&Subject::parse(kind, value).unwrap());
-            all.iter().map(|one| format!("{} {}", one.kind.as_str(), one.value.as_str())).collect::<Vec<_>>()
-        };
-        let address = names("ip", "10.0.0.5");
-        assert_eq!(address.len(), 33);
-        assert_eq!(address[..3], ["ip 10.0.0.5", "cidr 10.0.0.4/31", "cidr 10.0.0.4/30"]);
-        assert_eq!(address.last().unwrap(), "cidr 0.0.0.0/0");
-        assert_eq!(names("cidr", "10.0.0.0/31").len(), 32);
-        assert_eq!(names("ip", "2001:db8::1").len(), 129);
-        assert_eq!(names("host", "a.example"), ["host a.example"]);
-    }
-
-    #[test]
-    fn a_key_begins_with_its_space_and_scope() {
-        let eve = Subject::parse("user", "eve").unwrap();
-        for key in [score("acme", &eve), requested_rule(&eve, "acme", 3)] {
-            assert_eq!(scope_of(&key), Some("acme"));
-        }
-        assert_eq!(subtree_of(&score("acme", &eve)), Some(subtree(Space::Subjects, "acme").as_slice()));
-        assert_eq!(scope_of(&by_name(Space::Principals, "acme")), Some("*"));
-        assert_eq!(name_of(&by_name(Space::Principals, "acme")), b"acme");
-    }
-}
+mod tests;

@@ -1,5 +1,7 @@
 //! The rows that limit what one key can do: its budgets, its room and its conduct.
 
+use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::wire::Text;
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::row;
@@ -66,6 +68,34 @@ pub struct Used {
     pub all: u64,
     /// The rules about IPv6.
     pub ipv6: u64,
+}
+
+/// The room that the rules of several lists or partners take.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+pub struct Pool {
+    /// The number of rules.
+    pub all: u64,
+    /// Each list or partner that has rules, with their number, ascending by name. A shared rule counts for all its partners.
+    pub members: Vec<(Text<NAME_BYTES_MAX>, u64)>,
+}
+
+impl Pool {
+    /// A tenant has at most 32 deny lists and 32 allow lists, because a reader gets the entries of all for one subject.
+    const LISTS_MAX: usize = 32;
+
+    /// Returns the number of further entries that a list of this pool may get.
+    #[must_use]
+    pub fn room_for(&self, list: &str, blocks: bool, rules_max: u64) -> u64 {
+        let limit = if blocks { rules_max } else { rules_max.div_ceil(4) };
+        let has_name = self.of(list) > 0 || self.members.len() < Self::LISTS_MAX;
+        if has_name { limit.saturating_sub(self.all) } else { 0 }
+    }
+
+    /// Returns the number of a member's rules.
+    #[must_use]
+    pub fn of(&self, name: &str) -> u64 {
+        self.members.iter().find(|(member, _)| member.as_str() == name).map_or(0, |(_, rules)| *rules)
+    }
 }
 
 /// The track record of a producer's key.

@@ -16,11 +16,12 @@ mod stream;
 
 pub use access::{PrincipalRow, RightsRevision, RoleRow, effective_permissions};
 pub use agent::{
-    Acknowledgement, AgentClock, AgentDue, AgentRow, PEER_BYTES_MAX, Peer, STEPS_MAX, TicketRow,
+    Acknowledgement, AgentClock, AgentDue, AgentRow, PEER_BYTES_MAX, Peer, SOURCES_MAX, STEPS_MAX,
+    SourceCount, SourceRow, TicketRow, Watch,
 };
 pub use cybermesh_proto::genesis::Groups;
 pub use keys::{Key, ProducerId};
-pub use limits::{Budget, Conduct, Room, Slots, Used};
+pub use limits::{Budget, Conduct, Pool, Room, Slots, Used};
 pub use log::{Heads, LogRow, Logs, RecentRoots, Reported};
 pub use name::RowName;
 pub use policy::{Account, Activity, Meter, Mode, Policies, Review, Revision, Usage};
@@ -29,8 +30,8 @@ pub use registry::{
     ValidatorQuarantine,
 };
 pub use rule::{
-    Cause, Due, Held, Marker, Origin, PendingRule, RULE_BYTES_MAX, RuleAction, RuleCounts, RuleRow,
-    SCOPES_MAX, ScopeRow,
+    Cause, Due, Held, ListName, Marker, Offer, Origin, PendingRule, RULE_BYTES_MAX, RuleAction, RuleCounts,
+    RuleRow, SCOPES_MAX, ScopeRow,
 };
 pub use stream::USERS_MAX;
 pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream};
@@ -127,6 +128,12 @@ numbered! {
         Markers = 44 "markers",
         /// The recent rules of each policy and key.
         Budgets = 45 "budgets",
+        /// The recent blocks that each tenant offers to its partners.
+        Offers = 46 "offers",
+        /// The sources of each tenant's gateways, by owner and name.
+        Sources = 47 "sources",
+        /// The number of the sources of each owner.
+        SourceCounts = 48 "source counts",
     }
 }
 

@@ -2,7 +2,7 @@
 
 use cybermesh_proto::consensus::ValidatorSet;
 use cybermesh_proto::event::Demand;
-use cybermesh_proto::event_type::is_covered;
+use cybermesh_proto::event_type::may_sign;
 use cybermesh_proto::genesis::{Groups, Reach, Role};
 use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::limits::{ADMINISTRATORS_MAX, EVENT_TEXT_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
@@ -36,7 +36,7 @@ impl Terms {
     /// Returns whether the key may sign events of this type.
     #[must_use]
     pub fn allows(&self, event_type: &str) -> bool {
-        is_covered(self.types.iter().map(Text::as_str), event_type)
+        may_sign(self.types.iter().map(Text::as_str), event_type)
     }
 }
 

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
+use cybermesh_proto::limits::{LIST_NAME_BYTES_MAX, NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::message::pb::control::v1::RuleCause;
 use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::{Blob, List, Text, encode_canonical};
 use cybermesh_proto::{Digest, Height, ItemId, Kid, numbered};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::limits::Room;
+use super::limits::{Pool, Room};
 use super::row;
 use crate::condition::Score;
-use crate::policy::PolicyId;
+use crate::policy::{PARTNERS_MAX, Partner, PolicyId};
 use crate::subject::Subject;
 
 /// The maximum number of events that a rule cites.
@@ -47,6 +47,10 @@ numbered! {
         Requested = 2 "requested",
         /// A clause made the rule.
         Policy = 3 "policy",
+        /// The rule is an entry of a list.
+        List = 4 "list",
+        /// A clause made the rule from the offers of partners.
+        Shared = 5 "shared",
     }
 }
 
@@ -72,6 +76,14 @@ numbered! {
     }
 }
 
+impl Origin {
+    /// Returns whether a clause has made the rule, without an operator.
+    #[must_use]
+    pub const fn is_automatic(self) -> bool {
+        matches!(self, Self::Policy | Self::Shared)
+    }
+}
+
 impl Held {
     /// Returns whether a limit holds back a rule that its policy wants.
     #[must_use]
@@ -93,6 +105,9 @@ impl RuleAction {
         matches!(self, Self::Deny | Self::Quarantine)
     }
 }
+
+/// The name of a list.
+pub type ListName = Text<LIST_NAME_BYTES_MAX>;
 
 /// An active rule.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -121,6 +136,10 @@ pub struct RuleRow {
     pub height: Height,
     /// The clause that made or proposed the rule.
     pub cause: Option<Cause>,
+    /// The list, exactly if the origin is one.
+    pub list: Option<ListName>,
+    /// Whether the rule is the tenant's own judgement, and no restricted event stands behind it.
+    pub is_shareable: bool,
 }
 
 /// The offence behind a rule. Clients make a sentence of it.
@@ -148,8 +167,10 @@ pub struct Cause {
     pub cited: u8,
     /// The key of each of these events, in the same order, and then the keys of the other counts.
     pub keys: List<Kid, KEYS_MAX>,
-    /// The key whose budget and room the rule takes.
-    pub payer: Kid,
+    /// The key whose budget and room the rule takes, unless the clause has counted offers.
+    pub payer: Option<Kid>,
+    /// The tenants whose offers the clause has counted, ascending.
+    pub partners: List<Partner, PARTNERS_MAX>,
 }
 
 impl RuleRow {
@@ -164,7 +185,19 @@ impl RuleRow {
     /// Returns the key whose budget and room an automatic rule takes.
     #[must_use]
     pub fn payer(&self) -> Option<Kid> {
-        self.cause.as_ref().filter(|_| self.origin == Origin::Policy).map(|cause| cause.payer)
+        self.cause.as_ref().filter(|_| self.origin == Origin::Policy)?.payer
+    }
+
+    /// Returns the tenants whose offers have caused the rule.
+    #[must_use]
+    pub fn partners(&self) -> &[Partner] {
+        self.cause.as_ref().map_or(&[], |cause| &cause.partners)
+    }
+
+    /// Returns whether the rule is an entry of an allow list.
+    #[must_use]
+    pub fn is_listed_allow(&self) -> bool {
+        self.origin == Origin::List && self.action == RuleAction::Allow
     }
 }
 
@@ -182,6 +215,7 @@ impl From<&Cause> for RuleCause {
             score_bp: score.bp.into(),
             producers: score.producers.into(),
             migrated: cause.is_migrated,
+            partners: cause.partners.iter().map(ToString::to_string).collect(),
             keys: BTreeSet::from_iter(cause.keys.iter())
                 .iter()
                 .map(|kid| kid.0.as_bytes().to_vec())
@@ -209,8 +243,17 @@ impl PendingRule {
     }
 }
 
+/// A tenant's block, for the policies of its partners. No client of a partner can read the row.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+pub struct Offer {
+    /// The rule as it was made. Lifts, verdicts and the review judge this copy, because it outlasts the rule.
+    pub rule: RuleRow,
+    /// The tenants with which the source shared at that time, ascending.
+    pub receivers: List<Partner, PARTNERS_MAX>,
+}
+
 /// The number of rules that bind one tenant, or `*`. The row keeps the tenant's entry in the tree.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct RuleCounts {
     /// The rules and pending rules that policies made.
     pub automatic: Room,
@@ -218,6 +261,14 @@ pub struct RuleCounts {
     pub requested: u64,
     /// The paths that have rules.
     pub scopes: u64,
+    /// The entries of deny lists, including the pending ones.
+    pub denied: Pool,
+    /// The entries of allow lists, including the pending ones.
+    pub allowed: Pool,
+    /// The shared rules in force.
+    pub shared: Pool,
+    /// The pending shared rules.
+    pub shared_pending: Pool,
 }
 
 /// A path below a tenant that has rules.
@@ -249,6 +300,7 @@ pub struct Marker {
 
 row!(RuleRow, Rules, "rule row");
 row!(PendingRule, Pending, "pending rule row");
+row!(Offer, Offers, "offer row");
 row!(Marker, Markers, "marker row");
 row!(RuleCounts, RuleCounts, "rule counts row");
 row!(ScopeRow, Scopes, "scope row");

@@ -16,7 +16,7 @@ use crate::store::SEGMENTS;
 
 /// The kind of the subject, a space, and the subject in canonical form.
 const SUBJECT: Column = Column(0);
-/// Three numbers: the kind of the change, the action, and why a pending rule is held or else 0.
+/// Four numbers: the kind of the change, the action, 1 for a list's entry, and why a pending rule is held or else 0.
 const CHANGE: Column = Column(1);
 /// The rule's row.
 const RULE: Column = Column(2);
@@ -28,7 +28,8 @@ pub const COLUMNS: [Column; 3] = [CHANGE, RULE, PERSON];
 
 pub(super) fn add_rows<'a>(block: &mut BlockRows<'a>, changes: &'a [ChangedRule]) {
     for (index, ChangedRule { kind, rule, held, by }) in (0..).zip(changes) {
-        let change = [u8::from(*kind), rule.action.into(), held.map_or(0, u8::from)];
+        let change =
+            [u8::from(*kind), rule.action.into(), rule.list.is_some().into(), held.map_or(0, u8::from)];
         let mut person = Vec::new();
         if let Some(Person { owner, event }) = by {
             person.extend(event.0.as_bytes());
@@ -52,7 +53,7 @@ pub fn changed_rule(hit: &Hit) -> Result<ChangedRule, StateError> {
 
 fn decode_change(values: &[Vec<u8>]) -> Option<ChangedRule> {
     let [change, rule, person] = values else { return None };
-    let &[kind, _, held] = change.as_slice() else { return None };
+    let &[kind, .., held] = change.as_slice() else { return None };
     let by = match person.split_first_chunk() {
         Some((event, owner)) => Some(Person {
             owner: Text::new(str::from_utf8(owner).ok()?)?,
@@ -82,9 +83,9 @@ pub fn with_pending_of(tenants: Vec<String>) -> Condition {
     })
 }
 
-/// Accepts the making of each rule that denies or quarantines, but no renewal.
+/// Accepts the making of each rule that denies or quarantines, but no renewal and no list's entry.
 #[must_use]
 pub fn new_blocks() -> Condition {
     let actions = RuleAction::ALL.iter().filter(|action| action.blocks());
-    Condition::one_of(CHANGE, actions.map(|action| [ChangeKind::Made.into(), u8::from(*action), 0]))
+    Condition::one_of(CHANGE, actions.map(|action| [ChangeKind::Made.into(), u8::from(*action), 0, 0]))
 }

@@ -4,10 +4,12 @@ use cybermesh_fixtures::fake::{ZeroSigner, key_list};
 use cybermesh_fixtures::{agents, events};
 use cybermesh_proto::Kid;
 use cybermesh_proto::consensus::{Item, ItemKind};
-use cybermesh_proto::message::Enforcement;
-use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::message::pb::event::v1::{Event, SourceReport};
+use cybermesh_proto::message::{Enforcement, source_event};
 
+use crate::accounts::Account;
 use crate::chain::TestChain;
+use crate::items::NETWORK;
 
 /// Returns the id of the key with this name.
 #[must_use]
@@ -22,6 +24,13 @@ pub fn signed_by(name: &str, event: &Event) -> Item {
 }
 
 impl TestChain {
+    /// Returns the unsigned report of a source, for this chain.
+    #[must_use]
+    pub fn source_report(&self, account: &Account, name: &str, report: SourceReport, now_ms: u64) -> Event {
+        let report = SourceReport { chain: self.chain.id.0.as_bytes().to_vec(), ..report };
+        source_event(NETWORK, account.tenant(), account.kid(), name, now_ms, &report)
+    }
+
     /// Returns the unsigned event by which `ticket` enrols `key` under `path`, with one attribute.
     #[must_use]
     pub fn enrolment(&self, ticket: &str, key: &str, path: &str, now_ms: u64) -> Event {

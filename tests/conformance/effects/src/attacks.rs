@@ -1,12 +1,13 @@
-//! The attacks of a [random scenario](crate::scenario), and the operators' answers to the rules that follow.
+//! The attacks of a [random scenario](crate::scenario), and the operators' requests and answers to the rules that follow.
 
+use cybermesh_fixtures::readers::encryption;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_model::rows::{PendingRule, RuleRow, Space, decode};
 use cybermesh_proto::Kid;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 
 use crate::chain::TestChain;
-use crate::items::with_rule_request;
+use crate::items::{with_payload, with_rule_request};
 
 /// The subjects of attacks. They return often, so offences escalate. The last six are too wide for an automatic rule.
 const ATTACKERS: [(&str, &str); 14] = [
@@ -24,6 +25,23 @@ const ATTACKERS: [(&str, &str); 14] = [
     ("cidr", "2001:db8:2::/47"),
     ("cidr", "2001:db8:4::/48"),
     ("cidr", "64:ff9b::198.18.0.0/111"),
+];
+
+/// A tenant that exists only after a grant has named it.
+pub(crate) const NEW_TENANT: &str = "hooli";
+
+/// The paths that rule requests name. The last three are invalid.
+const PATHS: [&str; 10] = [
+    "acme/edge",
+    "acme/edge",
+    "acme/edge/a",
+    "acme/edge-2",
+    "globex/edge",
+    "globex/edge/b",
+    "hooli/edge",
+    "acme/",
+    "*/edge",
+    "acme/a b",
 ];
 
 /// A burst of findings about one subject, mostly by one producer.
@@ -95,8 +113,55 @@ pub fn answer(rng: &mut Rng, fixture: &TestChain, mut event: Event) -> Option<Ev
     Some(with_rule_request(event, if is_approval { "Rule.Approve.v1" } else { "Rule.Lift.v1" }, &request))
 }
 
+/// Turns an event into the request for a rule or a lift, which is often invalid.
+pub(crate) fn rule_request(rng: &mut Rng, mut event: Event) -> Event {
+    let mut word = *rng.pick(&["Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1"]);
+    let is_switch = rng.once_in(5);
+    if is_switch && word != "Rule.Lift.v1" {
+        word = "Rule.Suspend.v1";
+    }
+    // One request in twenty has the wrong kind of subject.
+    if is_switch != rng.once_in(20) {
+        (event.entity_kind, event.entity_value) = ("rules".into(), "automatic".into());
+    }
+    let lift = word == "Rule.Lift.v1";
+    let mut request = RuleRequest {
+        scope: (*rng.pick(&["", "", "", "acme", "globex", "*", "*", NEW_TENANT])).into(),
+        priority: *rng.pick(&[0, 0, 100, 100, 1000, 1000, 1001]),
+        ttl_ms: if lift {
+            0
+        } else {
+            *rng.pick(&[1, 60_000, 3_600_000, 400_000_000, 2_592_000_000, 2_592_000_001])
+        },
+        reason: (*rng.pick(&["because", "because", "ticket 7", "ticket 7", "", "grüße"])).into(),
+        action: if lift { *rng.pick(&[1, 2, 3]) } else { 0 },
+        pending: Vec::new(),
+        list: String::new(),
+    };
+    if rng.once_in(3) {
+        request.scope = (*rng.pick(&PATHS)).into();
+    }
+    if is_switch && lift {
+        request.action = 4;
+    }
+    if rng.once_in(10) {
+        request.action = (rng.below(6)) as i32;
+    }
+    let mut event = with_rule_request(event, word, &request);
+    match rng.below(25) {
+        0 => event.content_type = "text/plain".into(),
+        1 => {
+            let payload = [event.payload.to_vec(), vec![0x30, 1]].concat();
+            event = with_payload(event, cybermesh_proto::message::RULE_REQUEST_TYPE, payload);
+        }
+        2 => event.encryption = Some(encryption()),
+        _ => {}
+    }
+    event
+}
+
 /// Valid, unusual, invalid and protected subjects.
-pub(crate) const SUBJECTS: [(&str, &str); 34] = [
+pub(crate) const SUBJECTS: [(&str, &str); 38] = [
     ("ip", "198.51.100.1"),
     ("ip", "::ffff:198.51.100.1"),
     ("cidr", "198.51.100.1/32"),
@@ -112,11 +177,15 @@ pub(crate) const SUBJECTS: [(&str, &str); 34] = [
     ("cidr", "198.51.100.77/24"),
     ("cidr", "8.0.0.0/6"),
     ("cidr", "::ffff:198.51.100.0/120"),
-    ("cidr", "2001:db8::/32"),
-    ("cidr", "2001::/31"),
+    ("cidr", "2001:d00::/24"),
+    ("cidr", "2001::/23"),
     ("cidr", "10.0.0.0/08"),
     ("host", "Evil.Example."),
     ("host", "evil.example"),
+    ("host", "*.Evil.Example."),
+    ("host", "www.evil.example"),
+    ("host", "*.www.evil.example"),
+    ("host", "*.example"),
     ("host", "a..b"),
     ("host", "1.2.3.999"),
     ("host", "x.0xff"),

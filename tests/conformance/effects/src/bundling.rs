@@ -3,7 +3,7 @@
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::genesis::Role;
+use cybermesh_proto::event_type::is_unnumbered;
 
 use crate::items::bundle_with;
 
@@ -28,7 +28,7 @@ fn may_follow(before: &Item, next: &Item) -> bool {
         (signed.producer(), event.tenant.clone(), event.stream, algorithms)
     };
     let (before, next) = (before.first(), next.first());
-    [before, next].iter().all(|signed| Role::of_event(&signed.event().r#type) != Role::Agent)
+    [before, next].iter().all(|signed| !is_unnumbered(&signed.event().r#type))
         && shared(before) == shared(next)
         && before.event().seq + 1 == next.event().seq
 }

@@ -187,13 +187,13 @@ fn sensor(position: usize, since_ms: u64) -> Account {
     account
 }
 
-/// Returns the tenant's rules and pending rules that a clause caused.
+/// Returns the tenant's rules and pending rules that a clause caused, and that cite an event.
 fn caused_rules(fixture: &TestChain) -> Vec<RuleRow> {
     let mut rules: Vec<RuleRow> =
         fixture.rows(Space::Rules).iter().map(|(key, value)| decode(key, value).unwrap()).collect();
     for (key, value) in fixture.rows(Space::Pending) {
         rules.push(decode::<PendingRule>(&key, &value).unwrap().rule);
     }
-    rules.retain(|rule| rule.cause.is_some() && rule.scope.as_str() == TENANT);
+    rules.retain(|rule| rule.cause.is_some() && !rule.rests_on.is_empty() && rule.scope.as_str() == TENANT);
     rules
 }

@@ -1,4 +1,4 @@
-//! The tickets and agents of a [random scenario](crate::scenario). Agents enrol, acknowledge, fall silent and are
+//! The tickets, agents and sources of a [random scenario](crate::scenario). Agents enrol, acknowledge, fall silent and are
 //! removed, and some of their events are hostile.
 
 use cybermesh_fixtures::agents::{enforcement, issue_ticket, remove_agent, withdraw_ticket};
@@ -8,13 +8,14 @@ use cybermesh_model::rows::{AgentRow, keys};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::message::pb::event::v1::{Event, SourceReport};
 use cybermesh_proto::message::{AGENT_PAYLOAD_TYPE, Enforcement, EnforcementFailure};
 use cybermesh_proto::wire::{List, Text};
 
+use crate::accounts::Account;
 use crate::agents::{kid, signed_by};
 use crate::chain::TestChain;
-use crate::items::with_payload;
+use crate::items::{signed, with_payload};
 use crate::system_items::parameters;
 
 /// The scopes of tickets. The last tenant exists only after a grant has named it.
@@ -45,7 +46,16 @@ pub(crate) struct Fleet {
 }
 
 impl Fleet {
-    pub(crate) fn step(&mut self, rng: &mut Rng, chain: &TestChain, now_ms: u64) -> Step {
+    pub(crate) fn step(
+        &mut self,
+        rng: &mut Rng,
+        chain: &TestChain,
+        accounts: &[Account],
+        now_ms: u64,
+    ) -> Step {
+        if rng.once_in(6) {
+            return Step::Send(report(rng, chain, accounts, now_ms));
+        }
         if self.tickets.is_empty() || rng.once_in(20) {
             return Step::Govern(self.issue(rng, now_ms));
         }
@@ -128,6 +138,24 @@ impl Fleet {
         let path = if rng.once_in(15) { self.agent(rng, chain).scope } else { agent.scope.clone() };
         signed_by(&agent.key, &spoil(rng, chain.acknowledgement(&agent.key, &path, &signed, signed_ms)))
     }
+}
+
+/// Mostly reports for the first accounts, so that the sources of the others fall silent.
+fn report(rng: &mut Rng, chain: &TestChain, accounts: &[Account], now_ms: u64) -> Item {
+    let among = if rng.once_in(4) { accounts.len() } else { 2 };
+    let account = &accounts[rng.index(among)];
+    let name = if rng.once_in(20) { "sshd" } else { *rng.pick(&["edge/a", "web-1/sshd"]) };
+    let report = SourceReport {
+        read: rng.below(1000),
+        filtered: rng.below(100),
+        refused: rng.below(10),
+        dropped: rng.below(10),
+        unread_age_ms: *rng.pick(&[0, 300_000, 300_001]),
+        retired: rng.once_in(5),
+        ..SourceReport::default()
+    };
+    let age_ms = if rng.once_in(15) { 300_001 } else { rng.below(50) };
+    signed(account, &spoil(rng, chain.source_report(account, name, report, now_ms - age_ms)))
 }
 
 /// Returns the failure of nftables to block a subject, or to run at all if `kind` and `value` are empty.

@@ -20,6 +20,7 @@ pub mod fleet;
 pub mod golden;
 pub mod items;
 pub mod load;
+mod partners;
 pub mod policies;
 pub mod policy_load;
 pub mod proofs;

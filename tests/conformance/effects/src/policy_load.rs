@@ -84,6 +84,7 @@ fn worst_clause(number: usize) -> Clause {
         action: Action::Block,
         trigger: Some(trigger),
         message: String::new(),
+        partners: Vec::new(),
     }
 }
 

@@ -66,10 +66,10 @@ const PREFIXES: [&str; 6] =
 /// The administrators who write policies.
 #[derive(Default)]
 pub struct Authors {
-    /// Every file so far, in the order of writing.
+    /// Every file of [`Self::change`] so far, in the order of writing.
     files: Vec<String>,
-    /// The position of the newest file that compiles to these bytes.
-    positions: BTreeMap<Vec<u8>, usize>,
+    /// The newest file that compiles to these bytes.
+    texts: BTreeMap<Vec<u8>, String>,
 }
 
 impl Authors {
@@ -82,16 +82,21 @@ impl Authors {
         } else {
             (rng.pick(&self.files[self.files.len().saturating_sub(8)..]).clone(), *rng.pick(&Mode::ALL))
         };
+        self.files.push(text.clone());
+        self.set(fixture, text, mode, rng.once_in(12).into())
+    }
+
+    /// Sets a file. The transaction names a revision that is too high by `error`.
+    pub fn set(&mut self, fixture: &TestChain, text: String, mode: Mode, error: u64) -> Action {
         let policy = compiled(&text);
-        self.positions.insert(encode_canonical(&policy), self.files.len());
-        self.files.push(text);
-        set_policy(&policy, fixture.revision_of(&policy.id) + u64::from(rng.once_in(12)), mode)
+        self.texts.insert(encode_canonical(&policy), text);
+        set_policy(&policy, fixture.revision_of(&policy.id) + error, mode)
     }
 
     /// Returns the file behind a compiled policy.
     #[must_use]
     pub fn file_of(&self, policy: &[u8]) -> &str {
-        &self.files[self.positions[policy]]
+        &self.texts[policy]
     }
 }
 
@@ -164,6 +169,8 @@ fn listed_subjects(rng: &mut Rng) -> Value {
         json!("2001:db8:4:ffff::1"),
         json!({"user": "mallory"}),
         json!({"host": "Evil.Example."}),
+        json!({"host": "*.evil.example"}),
+        json!({"host": "www.evil.example"}),
     ];
     entries.into_iter().filter(|_| rng.once_in(4)).collect()
 }

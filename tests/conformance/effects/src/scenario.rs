@@ -1,10 +1,10 @@
 //! A seeded random scenario with valid and hostile events, bundles, replays, gaps, verdicts, rules, attacks, agents,
-//! campaigns, policies, log reports and governance changes.
+//! campaigns, lists, partners, policies, log reports and governance changes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use cybermesh_fixtures::readers::{encryption, periods, set_reader};
+use cybermesh_fixtures::readers::{periods, set_reader};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{PrincipalRow, RoleRow, Space, keys};
@@ -14,18 +14,19 @@ use cybermesh_proto::genesis::{Genesis, Role};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1 as control;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{Digest, ItemId, Kid};
 
 use crate::accounts::Account;
-use crate::attacks::{Attack, SUBJECTS, answer, attacker, has_proposed};
+use crate::attacks::{Attack, NEW_TENANT, SUBJECTS, answer, attacker, has_proposed, rule_request};
 use crate::bundling;
 use crate::campaigns::Campaigns;
 use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
 use crate::fleet::{Fleet, Step};
-use crate::items::{event, governance, signed_with_byte, with_payload, with_rule_request, with_verdict};
+use crate::items::{event, governance, signed_with_byte, with_verdict};
+use crate::partners::Partners;
 use crate::random_policy::{Authors, describe, groups};
 use crate::system_items::{
     chain_of, grant, parameters, principal_change, revoke, revoke_principal, role_change, set_rights,
@@ -48,6 +49,7 @@ pub struct Scenario {
     fleet: Fleet,
     attack: Attack,
     campaigns: Campaigns,
+    partners: Partners,
     /// The authors of the policies, who keep their files.
     pub authors: Authors,
     /// The time of the next block, in ms.
@@ -62,23 +64,6 @@ const STAFF: Range<usize> = DETECTORS..22;
 const INSIDER: usize = DETECTORS + 2;
 /// The position of the second key of one owner. Administrators revoke it while its pending rule waits.
 const SPARE: usize = STAFF.end - 2;
-
-/// A tenant that exists only after a grant has named it.
-const NEW_TENANT: &str = "hooli";
-
-/// The paths that rule requests name. The last three are invalid.
-const PATHS: [&str; 10] = [
-    "acme/edge",
-    "acme/edge",
-    "acme/edge/a",
-    "acme/edge-2",
-    "globex/edge",
-    "globex/edge/b",
-    "hooli/edge",
-    "acme/",
-    "*/edge",
-    "acme/a b",
-];
 
 /// The roles that transactions name. The genesis lacks the last two.
 const ROLES: [&str; 5] = ["administrator", "analyst", "hunter", "viewer", "visitor"];
@@ -111,7 +96,8 @@ impl Scenario {
         }
         let protected = vec![("cidr", "192.0.2.0/24"), ("host", "vault.example"), ("user", "root")];
         let campaigns = Campaigns::new(accounts[INSIDER].kid());
-        let registered = [accounts.clone(), campaigns.accounts.clone()].concat();
+        let partners = Partners::new(seed);
+        let registered = [accounts.clone(), campaigns.accounts.clone(), partners.accounts.clone()].concat();
         let setup = Setup { accounts: registered, protected, ..Setup::default() };
         let client = FirstPrincipal {
             name: Text::new(PRINCIPALS[0]).unwrap(),
@@ -122,6 +108,7 @@ impl Scenario {
         let scenario = Self {
             attack: Attack::new(&mut rng, DETECTORS, accounts[INSIDER].kid()),
             campaigns,
+            partners,
             authors: Authors::default(),
             rng,
             releases: Rng::new(!seed),
@@ -157,7 +144,9 @@ impl Scenario {
         self.now_ms += 1 + self.rng.below(step[index]);
         let count = self.rng.below(most) + 1;
         let mut items = if self.rng.once_in(4) { std::mem::take(&mut self.unconfirmed) } else { Vec::new() };
-        for step in self.campaigns.steps(&mut self.rng, fixture, self.now_ms) {
+        let mut steps = self.campaigns.steps(&mut self.rng, fixture, self.now_ms);
+        steps.extend(self.partners.steps(fixture, &mut self.authors, self.now_ms));
+        for step in steps {
             items.push(self.item_of(fixture, step));
         }
         items.extend((0..count).map(|_| self.item(fixture)));
@@ -181,7 +170,7 @@ impl Scenario {
             return self.govern(fixture, action);
         }
         if self.rng.once_in(7) {
-            let step = self.fleet.step(&mut self.rng, fixture, self.now_ms);
+            let step = self.fleet.step(&mut self.rng, fixture, &self.accounts, self.now_ms);
             return self.item_of(fixture, step);
         }
         if !self.replay.is_empty() && self.rng.once_in(15) {
@@ -310,7 +299,7 @@ impl Scenario {
         {
             return answer;
         }
-        self.rule_request(event)
+        rule_request(&mut self.rng, event)
     }
 
     fn verdict(&mut self, mut event: Event) -> Event {
@@ -324,52 +313,6 @@ impl Scenario {
         match self.rng.below(20) {
             0 => event.resource = event.resource.to_uppercase().replace("URN:", "urn:"),
             1 => event.resource = String::new(),
-            _ => {}
-        }
-        event
-    }
-
-    fn rule_request(&mut self, mut event: Event) -> Event {
-        let mut word =
-            *self.rng.pick(&["Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Lift.v1"]);
-        let is_switch = self.rng.once_in(5);
-        if is_switch && word != "Rule.Lift.v1" {
-            word = "Rule.Suspend.v1";
-        }
-        // One request in twenty has the wrong kind of subject.
-        if is_switch != self.rng.once_in(20) {
-            (event.entity_kind, event.entity_value) = ("rules".into(), "automatic".into());
-        }
-        let lift = word == "Rule.Lift.v1";
-        let mut request = RuleRequest {
-            scope: (*self.rng.pick(&["", "", "", "acme", "globex", "*", "*", NEW_TENANT])).into(),
-            priority: *self.rng.pick(&[0, 0, 100, 100, 1000, 1000, 1001]),
-            ttl_ms: if lift {
-                0
-            } else {
-                *self.rng.pick(&[1, 60_000, 3_600_000, 400_000_000, 2_592_000_000, 2_592_000_001])
-            },
-            reason: (*self.rng.pick(&["because", "because", "ticket 7", "ticket 7", "", "grüße"])).into(),
-            action: if lift { *self.rng.pick(&[1, 2, 3]) } else { 0 },
-            pending: Vec::new(),
-        };
-        if self.rng.once_in(3) {
-            request.scope = (*self.rng.pick(&PATHS)).into();
-        }
-        if is_switch && lift {
-            request.action = 4;
-        }
-        if self.rng.once_in(10) {
-            request.action = (self.rng.below(6)) as i32;
-        }
-        let mut event = with_rule_request(event, word, &request);
-        match self.rng.below(25) {
-            0 => event.content_type = "text/plain".into(),
-            1 => {
-                let payload = [event.payload.to_vec(), vec![0x30, 1]].concat();
-                event = with_payload(event, cybermesh_proto::message::RULE_REQUEST_TYPE, payload);
-            }
-            2 => event.encryption = Some(encryption()),
             _ => {}
         }
         event

@@ -166,6 +166,7 @@ fn event(signed: &SignedEvent) -> Value {
         "algorithms": signed.seal().algorithms().map(u8::from).collect::<Vec<_>>(),
         "signed": format!("{seal}{}", hex::encode(signed.nonce())),
         "size": signed.charged_bytes(), "signed_size": signed.encode().len(),
+        "bare_size": signed.event_bytes().len(),
         "title": event.title, "labels": labels, "device_id": event.device_id, "layer": event.layer,
         "schema_version": event.schema_version, "clearance": event.clearance, "tlp": event.tlp,
     })

@@ -151,3 +151,28 @@ fn agent_that_still_has_an_ended_allow_does_not_enforce() {
     let since = acknowledge(&mut tenants, &without);
     expect(&tenants, &other, Some(Coverage::Enforcing(since)));
 }
+
+#[test]
+fn output_for_users_enforces_no_pseudonym() {
+    let mut tenants = Tenants::with_agents(&[FRA]);
+    let person = user("p-0123456789abcdef01234567");
+    request(&mut tenants, "Deny", FRA, &user("eve"));
+    let signed = request(&mut tenants, "Deny", FRA, &person);
+    let since =
+        acknowledge(&mut tenants, &Enforcement { kinds: List::from([person.kind.clone()]), ..signed });
+    expect(&tenants, &user("eve"), Some(Coverage::Enforcing(since)));
+    expect(&tenants, &person, Some(Coverage::NoOutput));
+}
+
+#[test]
+fn failure_of_a_wildcard_concerns_the_names_below_it_and_the_reverse() {
+    let mut tenants = Tenants::with_agents(&[FRA]);
+    let [wildcard, name] = ["*.a.example", "b.a.example"].map(|name| Subject::parse("host", name).unwrap());
+    let signed = request(&mut tenants, "Deny", FRA, &wildcard);
+    for (failed, asked) in [(&wildcard, &name), (&name, &wildcard)] {
+        let named = failure("host", failed.value.as_str());
+        let failures = List::from([named.clone()]);
+        acknowledge(&mut tenants, &Enforcement { failed: 1, failures, ..signed.clone() });
+        expect(&tenants, asked, Some(Coverage::Failed(&named)));
+    }
+}

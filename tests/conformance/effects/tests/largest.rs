@@ -34,6 +34,8 @@ use crate::policy_changes::filled;
 
 /// The largest number of the wire format.
 const NUMBER_MAX: u64 = i64::MAX as u64;
+/// The clauses of a tenant name at most 64 partners. Former partners stay in a pool until the review has ended their rules.
+const MEMBERS: usize = 1024;
 
 /// A type with a value whose encoding is the longest.
 trait Largest {
@@ -136,7 +138,9 @@ structs! {
     Reader { revision; name: "x".repeat(NAME_BYTES_MAX); periods: (0..PERIODS_MAX as u8).map(period).collect() }
     Score { bp, producers }
     Subject { kind, value }
-    SubjectRow { ages_from_ms, published, counts_from_ms; entries: vec![max(); ENTRIES_MAX]; counters: counters() }
+    SubjectRow {
+        ages_from_ms, published, counts_from_ms, is_restricted; entries: vec![max(); ENTRIES_MAX]; counters: counters()
+    }
     Supported { min, max }
     rows::Account { policy, quota, kid }
     rows::Acknowledgement { id, signed_ms, at_ms, enforcement }
@@ -144,8 +148,13 @@ structs! {
     rows::Administrators { threshold, keys }
     rows::AgentClock { now_ms, set_ms, next_ms }
     rows::AgentDue { at_ms, path }
+    rows::Watch { path, deadline_ms, queued_ms; reachability: Reachability::Stale }
+    rows::SourceCount { rows }
+    rows::SourceRow { watch, kid, signed_ms, at_ms, unread_age_ms, is_behind; counts: (max(), max(), max(), max()) }
     rows::AgentRow { peer, ticket, enrolled_ms, deadline_ms, queued_ms, last, steps; reachability: Reachability::Stale }
-    rows::Cause { policy, revision, clause, count, is_distinct, span_ms, offence, score, is_migrated, cited, keys, payer }
+    rows::Cause {
+        policy, revision, clause, count, is_distinct, span_ms, offence, score, is_migrated, cited, keys, payer, partners
+    }
     rows::Chunk { bits, created_ms }
     rows::Conduct { rules, refuted, quarantined, streams, markers, room }
     rows::Due { at_ms, key }
@@ -159,9 +168,11 @@ structs! {
     rows::Marks { users, others }
     rows::Meter { rate, free_at_ns, period, amounts }
     rows::Offense { height }
+    rows::Offer { rule, receivers }
     rows::Peer { path, kid, public_key, attributes }
     rows::PendingRule { rule, expires_ms; held: rows::Held::Doubted }
     rows::Policies { changes; current: filled(worst("acme", POLICIES_MAX)).into_iter().map(revision).collect() }
+    rows::Pool { all; members: vec![max(); MEMBERS] }
     rows::PrincipalRow { revision, grants, api_keys, issued_after_ms, suspended }
     rows::RecentRoots { height, history_root, audit_size, audit_root, anchor, settled_ms }
     rows::Redriven { attempts, applied }
@@ -170,9 +181,9 @@ structs! {
     rows::RightsRevision { changes, roles }
     rows::RoleRow { revision, inherits; permissions: Permissions::of(&Permission::ALL) }
     rows::Room { rules, pending }
-    rows::RuleCounts { automatic, requested, scopes }
+    rows::RuleCounts { automatic, requested, scopes, denied, allowed, shared, shared_pending }
     rows::RuleRow {
-        subject, scope, priority, made_ms, expires_ms, reason, rests_on, by, height, cause;
+        subject, scope, priority, made_ms, expires_ms, reason, rests_on, by, height, cause, list, is_shareable;
         origin: rows::Origin::Policy; action: rows::RuleAction::Deny
     }
     rows::ScopeRow { scope, rules }
@@ -260,6 +271,7 @@ fn largest_value_of_every_row_type_is_written_and_read() {
             Space::Markers => round_trip::<rows::Marker>(space),
             Space::Marks => round_trip::<rows::Marks>(space),
             Space::Offenses => round_trip::<rows::Offense>(space),
+            Space::Offers => round_trip::<rows::Offer>(space),
             Space::Parameters => round_trip::<Parameters>(space),
             Space::Peers => round_trip::<rows::Peer>(space),
             Space::Pending => round_trip::<rows::PendingRule>(space),
@@ -279,6 +291,8 @@ fn largest_value_of_every_row_type_is_written_and_read() {
             Space::Scopes => round_trip::<rows::ScopeRow>(space),
             Space::Secret => round_trip::<Secret>(space),
             Space::Seen => round_trip::<rows::SeenTransaction>(space),
+            Space::SourceCounts => round_trip::<rows::SourceCount>(space),
+            Space::Sources => round_trip::<rows::SourceRow>(space),
             Space::Streams => round_trip::<rows::Stream>(space),
             Space::Subjects => round_trip::<SubjectRow>(space),
             Space::Tenants => round_trip::<rows::Tenant>(space),
@@ -290,7 +304,14 @@ fn largest_value_of_every_row_type_is_written_and_read() {
 
 #[test]
 fn largest_rule_and_peer_keep_the_limits_of_agents() {
-    assert!(encode_canonical(&max::<rows::RuleRow>()).len() <= rows::RULE_BYTES_MAX);
+    // A cause names keys or partners, but never both.
+    for cause in
+        [rows::Cause { partners: List::default(), ..max() }, rows::Cause { keys: List::default(), ..max() }]
+    {
+        assert!(
+            encode_canonical(&rows::RuleRow { cause: Some(cause), ..max() }).len() <= rows::RULE_BYTES_MAX
+        );
+    }
     assert!(encode_canonical(&max::<rows::Peer>()).len() <= rows::PEER_BYTES_MAX);
 }
 

@@ -7,13 +7,14 @@ use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::applied::Applied;
 use cybermesh_model::protected::site_of;
 use cybermesh_model::rows::{
-    Conduct, Origin, PendingRule, Room, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, Used, decode, keys,
+    Conduct, Origin, PendingRule, Pool, Room, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, Used, decode,
+    keys,
 };
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
-use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::wire::{Text, decode_canonical};
 
 use crate::tenants::{HOUR, Tenants, user};
 
@@ -156,12 +157,19 @@ fn counts_of_tenants_and_keys_match_the_rules_after_every_block_of_a_hostile_sce
                     .chain(pending_rules.iter().map(|pending| &pending.rule))
                     .filter(|rule| is_own(rule.scope.as_str()) && rule.action != RuleAction::Suspend);
                 let count = |origin| own.clone().filter(|rule| rule.origin == origin).count() as u64;
+                let entries = own.clone().filter(|rule| rule.origin == Origin::List);
+                let is_shared =
+                    |rule: &&RuleRow| rule.origin == Origin::Shared && is_own(rule.scope.as_str());
                 let expected = RuleCounts {
                     automatic: room(&rules, &pending_rules, |rule| {
                         rule.origin == Origin::Policy && is_own(rule.scope.as_str())
                     }),
                     requested: count(Origin::Requested),
                     scopes: paths.keys().filter(|path| is_own(path.as_str())).count() as u64,
+                    denied: pool(entries.clone().filter(|rule| rule.action == RuleAction::Deny)),
+                    allowed: pool(entries.filter(|rule| rule.action == RuleAction::Allow)),
+                    shared: pool(rules.iter().filter(is_shared)),
+                    shared_pending: pool(pending_rules.iter().map(|pending| &pending.rule).filter(is_shared)),
                 };
                 assert_eq!(decode(&key, &value), Ok(expected), "seed {seed}");
             }
@@ -190,4 +198,16 @@ fn room(rules: &[RuleRow], pending: &[PendingRule], is_chosen: impl Fn(&RuleRow)
             .filter(|rule| is_chosen(rule))
             .fold(Used::default(), add),
     }
+}
+
+/// Returns the room that these entries or shared rules take.
+fn pool<'a>(rules: impl Iterator<Item = &'a RuleRow>) -> Pool {
+    let (mut all, mut members) = (0, BTreeMap::new());
+    for rule in rules {
+        all += 1;
+        for name in rule.partners().iter().cloned().chain(rule.list.clone().map(Text::widen)) {
+            *members.entry(name).or_insert(0) += 1;
+        }
+    }
+    Pool { all, members: members.into_iter().collect() }
 }

@@ -31,13 +31,13 @@ fn idle(tenants: &mut Tenants, ms: u64) -> Vec<Applied> {
     blocks
 }
 
-fn changes_within(tenants: &mut Tenants, ms: u64) -> Vec<String> {
+pub fn changes_within(tenants: &mut Tenants, ms: u64) -> Vec<String> {
     idle(tenants, ms).iter().flat_map(changes).collect()
 }
 
 /// Checks that the next change comes after exactly `ms`.
 #[track_caller]
-fn expect_after(tenants: &mut Tenants, ms: u64, change: &str) {
+pub fn expect_after(tenants: &mut Tenants, ms: u64, change: &str) {
     assert_eq!(changes_within(tenants, ms - 1), [""; 0]);
     assert_eq!(changes_within(tenants, 1), [change]);
 }

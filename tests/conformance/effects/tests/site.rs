@@ -14,7 +14,7 @@ use cybermesh_model::chain::Topic;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Policy, PolicyId};
 use cybermesh_model::rows::{
-    Activity, Conduct, Held, Mode, PendingRule, Policies, Row, RuleAction, RuleCounts, RuleRow, Space,
+    Activity, Conduct, Due, Held, Mode, PendingRule, Policies, Row, RuleAction, RuleCounts, RuleRow, Space,
     decode, keys,
 };
 use cybermesh_model::score::SubjectRow;
@@ -47,7 +47,7 @@ const NAMES: [&str; 14] = [
     "analyst", "service",
 ];
 
-/// Returns an account. All belong to `acme`, except the detectors of `globex`.
+/// Returns an account. All belong to `acme`, except those that are named after another tenant.
 pub fn account(name: &str) -> Account {
     match name {
         "sole" => Account::producer(name, "acme").in_group("trusted"),
@@ -61,6 +61,8 @@ pub fn account(name: &str) -> Account {
             second_key
         }
         "cy" => Account::operator(name, "acme"),
+        "hooli" | "initech" | "umbrella" => Account::new(name, name, Role::Producer, &["*", "Rule.*"]),
+        "feed" => Account::new(name, "acme", Role::Producer, &["Rule.DenyList.v1"]),
         "analyst" => Account::analyst(name, "acme"),
         "service" => Account::new(name, "acme", Role::Service, &[]),
         _ => Account::producer(name, "acme"),
@@ -148,14 +150,22 @@ impl Site {
         self.last = self.chain.batches(self.now, vec![items.clone()]);
         self.history.record(items, &self.last);
         let entries = self.rules().len() + self.pending_rules().len();
-        let [due, markers, budgets] =
-            [Space::Due, Space::Markers, Space::Budgets].map(|space| self.chain.rows(space).len());
-        assert_eq!(due, entries + markers + budgets, "each of these rows has one expiry");
+        let [markers, budgets, offers] =
+            [Space::Markers, Space::Budgets, Space::Offers].map(|space| self.chain.rows(space).len());
+        let due = self
+            .all::<Due>()
+            .iter()
+            .filter(|due| Space::of(due.key.as_slice()) != Some(Space::Subjects))
+            .count();
+        assert_eq!(due, entries + markers + budgets + offers, "each of these rows has one expiry");
         let switches = self.rules().iter().filter(|rule| rule.action == RuleAction::Suspend).count();
         let counts = self.all::<RuleCounts>();
         let counted: u64 = counts
             .iter()
             .map(|counts| counts.automatic.rules.all + counts.automatic.pending.all + counts.requested)
+            .chain(counts.iter().map(|counts| {
+                counts.denied.all + counts.allowed.all + counts.shared.all + counts.shared_pending.all
+            }))
             .sum();
         assert_eq!(counted, (entries - switches) as u64, "the tenants count each rule and pending rule");
         codes(&self.last)

@@ -177,7 +177,7 @@ fn published_rows(applied: &Applied) -> Vec<(Vec<u8>, Vec<u8>)> {
         rows.push((rule.row_key, rule.row_value));
     }
     for agent in records::<AgentRecord>(applied, Topic::Agents) {
-        assert_eq!(agent.row_key.is_empty(), agent.from != 0 && agent.to != 0);
+        assert_eq!(agent.row_key.is_empty(), agent.is_source || (agent.from != 0 && agent.to != 0));
         if !agent.row_key.is_empty() {
             rows.push((agent.row_key, agent.row_value));
         }

@@ -103,6 +103,7 @@ impl Tenants {
             reason: "test".into(),
             priority: 0,
             pending: Vec::new(),
+            list: String::new(),
         };
         let event = with_rule_request(self.event(operator, subject), &format!("Rule.{word}.v1"), &request);
         self.chain.block(self.now, vec![signed(&account(operator), &event)])[0]

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use cybermesh_effects::chain::BEGIN_MS;
-use cybermesh_effects::items::{event, signed};
+use cybermesh_effects::items::{event, signed, transactions};
 use cybermesh_effects::policies::TRUSTED;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::log_report;
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
+use cybermesh_model::chain::Topic;
+use cybermesh_model::history::ChangedRule;
 use cybermesh_model::rows::{
     Activity, Conduct, KeyRow, Mode, Origin, PendingRule, Revision, Row, RuleRow, Space, Usage, decode, keys,
 };
@@ -16,6 +18,7 @@ use cybermesh_model::score::{ENTRIES_MAX, SubjectRow};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
+use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
@@ -222,7 +225,7 @@ fn hostile_scenarios_reach_the_codes_and_transitions_of_agents() {
     let wanted = "agent.applied agent.request agent.repeated agent.name_taken agent.key agent.unknown agent.too_often \
         agent.clock ticket.scope ticket.used_up ticket.expired ticket.withdrawn absent>healthy healthy>stale \
         stale>unreachable stale>healthy unreachable>healthy healthy>absent deny@acme/edge \
-        suspend@acme suspend@acme/edge";
+        suspend@acme suspend@acme/edge source.unknown";
     let missing: Vec<_> = wanted.split(' ').filter(|name| !reached.contains(*name)).collect();
     assert_eq!(missing, [""; 0]);
 }
@@ -258,6 +261,50 @@ fn hostile_scenarios_reach_the_codes_and_paths_of_policies() {
         lowered conduct, key in quarantine, left out, stolen";
     let missing: Vec<_> = wanted.split(", ").filter(|name| !reached.contains(name)).collect();
     assert_eq!(missing, [""; 0]);
+}
+
+#[test]
+fn hostile_scenarios_reach_the_codes_and_paths_of_lists_and_partners() {
+    let mut reached = BTreeSet::new();
+    for seed in 1..=6 {
+        let (mut scenario, mut fixture) = Scenario::new(seed);
+        for _ in 0..150 {
+            let items = scenario.block(&fixture, 10);
+            let applied = fixture.batches(scenario.now_ms, vec![items.clone()]);
+            for (item, code) in transactions(&items).iter().zip(codes(&applied)) {
+                reached.extend(
+                    item.event().iter().map(|signed| format!("{} {}", signed.event().r#type, code.name())),
+                );
+            }
+            for record in crate::subtrees::records::<RuleRecord>(&applied, Topic::Policy) {
+                reached.insert(format!("{:?} {:?}", record.origin(), record.ending()));
+            }
+            reached.extend(applied.changed_rules.iter().flat_map(paths_of_change));
+        }
+    }
+    let wanted = "Rule.DenyList.v1 rule.request, Rule.DenyList.v1 rule.subject, Rule.DenyList.v1 rule.protected, \
+        Rule.DenyList.v1 rule.full, Rule.AllowList.v1 rule.full, List Unlisted, List Expired, List Spared, List StolenKey, \
+        list made, list renewed, list approved Approval, list approved Lift, list withdrawn Approval, list wildcard, \
+        policy wildcard, policy unshareable, requested unshareable, Shared Withdrawn, Shared Lifted, Shared Expired, \
+        Shared ClauseGone, shared made, shared renewed, shared by two, shared proposed TooWide, shared proposed TooMany, \
+        shared proposed Shadow, shared approved Policy, shared withdrawn Policy";
+    let missing: Vec<_> = wanted.split(", ").filter(|name| !reached.contains(*name)).collect();
+    assert_eq!(missing, [""; 0]);
+}
+
+fn paths_of_change(ChangedRule { kind, rule, held, .. }: &ChangedRule) -> Vec<String> {
+    let change = held.map_or_else(|| kind.name().to_owned(), |held| format!("{} {held:?}", kind.name()));
+    let paths = [
+        (change.as_str(), true),
+        ("wildcard", rule.subject.is_wildcard()),
+        ("unshareable", !rule.is_shareable),
+        ("by two", rule.partners().len() == 2),
+    ];
+    paths
+        .iter()
+        .filter(|(_, is_taken)| *is_taken)
+        .map(|(path, _)| format!("{} {path}", rule.origin.name()))
+        .collect()
 }
 
 fn has_left_out(applied: &Applied) -> bool {

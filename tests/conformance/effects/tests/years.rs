@@ -20,7 +20,7 @@ use cybermesh_fixtures::fake::{AcceptAll, key_list};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    KeyRow, Marks, PrincipalRow, RightsRevision, RoleRow, Space, Stream, keys, read,
+    KeyRow, Marks, Mode, PrincipalRow, RightsRevision, RoleRow, Space, Stream, keys, read,
 };
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
@@ -228,6 +228,23 @@ fn continued_chain_keeps_roles_principals_and_revocations() {
     let ann: PrincipalRow = chain.row(&keys::by_name(Space::Principals, "cert:ann")).unwrap();
     assert_eq!((ann.revision, ann.grants.len(), ann.issued_after_ms), (2, 1, NOW));
     assert_eq!(chain.row::<RightsRevision>(&keys::single(Space::RightsRevision)).unwrap().changes, 3);
+}
+
+#[test]
+fn continued_chain_keeps_an_offer_until_its_old_time() {
+    let mut old = chain();
+    let policy = "policy: {name: partners, version: 1, tenant: acme, share_with: [globex]}";
+    assert_eq!(old.set_policy(NOW, policy, Mode::Enabled), Code::GovernanceApplied);
+    let operator = Account::operator("op", "acme");
+    let request = RuleRequest { ttl_ms: DAY, reason: "test".into(), ..RuleRequest::default() };
+    let command =
+        with_rule_request(event(&operator, 0, 1, NOW, "ip", "203.0.113.7"), "Rule.Deny.v1", &request);
+    let mut chain = continued_after(old, vec![signed(&operator, &command)]);
+
+    chain.block(NOW + 2 * DAY - 1, vec![]);
+    assert_eq!(count(&chain, Space::Offers), 1);
+    chain.block(NOW + 2 * DAY, vec![]);
+    assert_eq!([Space::Offers, Space::Due].map(|space| count(&chain, space)), [0, 0]);
 }
 
 #[test]

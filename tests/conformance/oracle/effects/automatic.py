@@ -3,10 +3,14 @@
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from cybermesh.access import tenant_of
+
+from . import offers
 from .encoding import key_of
 from .policies import ENABLED, SHADOW
 from .protection import family_of, is_wider, site_of
 from .rules import (
+    AUTOMATIC,
     BLOCKING,
     HELD_BY_POLICY,
     HELD_CROWDED,
@@ -14,19 +18,21 @@ from .rules import (
     HELD_SHADOW,
     HELD_TOO_MANY,
     HELD_TOO_WIDE,
-    POLICY,
+    REQUESTED,
+    SHARED,
     WITHOUT_CONDUCT,
     Rule,
+    is_entry,
     pending_key,
     row_key,
     rule_key,
 )
-from .slots import new_budget
+from .slots import BUDGETS_SPACE, new_budget
+from .subjects import is_wildcard
 from .verdicts import take_back
 
 SITE_BLOCKS_MAX = 16
 REVIEWED_MAX = 1_024
-BUDGETS_SPACE = 45
 LIMITS = (HELD_TOO_WIDE, HELD_TOO_MANY, HELD_CROWDED)
 
 
@@ -55,30 +61,30 @@ class Answer(NamedTuple):
     counts_in_conduct: bool = False
 
 
-def ask(state, name, policy, rule: Rule, held, partner: bytes, now: int) -> Answer:
+def ask(state, name, policy, rule: Rule, held, holders: bytes, now: int) -> Answer:
     """Makes a rule, keeps it pending or leaves it out. `held` is the policy's own reason to keep it pending, or None."""
-    standing = state.rules.active.get(rule_key(name, POLICY, rule.scope, rule.action))
+    standing = state.rules.active.get(rule_key(name, rule.cause.origin(), rule.scope, rule.action))
     site = site_of(name)
-    of_site = [_budget_key(rule, partner, site[1])] if site else []
-    of_family = [_budget_key(rule, partner, family_of(name))]
+    of_site = [_budget_key(rule, holders, site[1])] if site else []
+    of_family = [_budget_key(rule, holders, family_of(name))]
     if held is not None:
-        return _store(state, name, policy, rule, held, [], now)
+        return store(state, name, policy, rule, held, [], now)
     if standing is not None and standing.expires_ms >= rule.expires_ms:
         return Answer()
-    if standing is not None and standing.cause.payer == rule.cause.payer:
-        return _store(state, name, policy, rule, None, [], now)
-    if is_wider(name, 24, 64):
-        return _store(state, name, policy, rule, HELD_TOO_WIDE, [], now)
+    if standing is not None and standing.cause.payers() == rule.cause.payers():
+        return store(state, name, policy, rule, None, [], now)
+    if is_wildcard(name) or is_wider(name, 24, 64):
+        return store(state, name, policy, rule, HELD_TOO_WIDE, [], now)
     if _spent(state, of_site, now) >= SITE_BLOCKS_MAX:
-        widest = name if state.policies.spares(rule.scope, site) else site
-        return _store(state, widest, policy, rule, HELD_CROWDED, [], now)
+        widest = name if rule.cause.partners or state.policies.spares(rule.scope, site) else site
+        return store(state, widest, policy, rule, HELD_CROWDED, [], now)
     if _spent(state, of_family, now) >= policy.max_blocks:
-        return _store(state, name, policy, rule, HELD_TOO_MANY, of_site, now)
-    return _store(state, name, policy, rule, None, of_site + of_family, now)
+        return store(state, name, policy, rule, HELD_TOO_MANY, of_site, now)
+    return store(state, name, policy, rule, None, of_site + of_family, now)
 
 
-def _budget_key(rule: Rule, partner: bytes, part: str) -> bytes:
-    name = "/".join(rule.cause.policy).encode() + b"\0" + part.encode() + b"\0" + rule.cause.payer + partner
+def _budget_key(rule: Rule, holders: bytes, part: str) -> bytes:
+    name = "/".join(rule.cause.policy).encode() + b"\0" + part.encode() + b"\0" + holders
     return key_of(BUDGETS_SPACE, rule.scope, name)
 
 
@@ -86,26 +92,33 @@ def _spent(state, budgets: list, now: int) -> int:
     return sum(state.budgets[key].total(now) for key in budgets if key in state.budgets)
 
 
-def _store(state, name, policy, rule: Rule, held, budgets: list, now: int) -> Answer:
-    rules, activity = state.rules, state.activity_of(rule.scope, policy)
-    key = rule_key(name, POLICY, rule.scope, rule.action)
+def store(state, name, policy, rule: Rule, held, budgets: list, now: int) -> Answer:
+    """Stores an automatic rule or pending rule if it has room, and then charges these budgets."""
+    rules = state.rules
+    key = rule_key(name, rule.cause.origin(), rule.scope, rule.action)
     waiting = pending_key(key, rule)
+    if held is not None and key[2] == SHARED and rule_key(name, REQUESTED, rule.scope, rule.action) in rules.active:
+        return Answer()
     if held in LIMITS and rules.held(waiting) == held:
         return Answer(is_held_back=True)
     if held in (HELD_BY_POLICY, HELD_DOUBTED) and rules.held(waiting) == HELD_TOO_MANY:
         return Answer()
     most = state.parameters["rules_max"]
-    if not rules.has_room(key if held is None else waiting, rule.cause.payer, most if held in (None, *LIMITS) else -(-most // 2)):
+    if key[2] != SHARED and held not in (None, *LIMITS):
+        most = -(-most // 2)
+    if not rules.has_room(key if held is None else waiting, rule.cause, most):
         rules.left_out.add((rule.scope, name))
         return Answer(is_held_back=True)
 
+    activity = state.activity_of(rule.scope, policy)
     if held is None:
         if waiting in rules.pending:
             rules.end(waiting)
         activity.blocks += key not in rules.active
         rule.height = rules.active.get(key, rule).height
         rules.put(key, rule)
-        state.reached["rules of policies"] += 1
+        offers.follow(state, key, now)
+        state.reached["shared rules" if key[2] == SHARED else "rules of policies"] += 1
     else:
         rules.propose(waiting, rule, held, now)
         activity.too_wide += held == HELD_TOO_WIDE
@@ -116,29 +129,46 @@ def _store(state, name, policy, rule: Rule, held, budgets: list, now: int) -> An
 
 
 def review(state, now: int) -> None:
-    """Looks at the next rules and pending rules of a running review."""
+    """Looks at the next rules, pending rules and offers of a running review."""
     rules = state.rules
     if state.review_from is None:
         return
-    waiting = sorted((row_key(key), key) for key in rules.all_keys() if row_key(key) >= state.review_from)
-    state.review_from = waiting[REVIEWED_MAX][0] if len(waiting) > REVIEWED_MAX else None
-    for _, key in waiting[:REVIEWED_MAX]:
-        reason = obsolescence(state, key)
-        if reason is not None:
-            take_back(state, key, now) if reason == "stolen" else rules.end(key)
-            state.reached[f"reviewed as {reason}"] += 1
+    keys = {row_key(key): key for key in rules.all_keys()}
+    waiting = sorted(row for row in (*keys, *state.offers) if row >= state.review_from)
+    state.review_from = waiting[REVIEWED_MAX] if len(waiting) > REVIEWED_MAX else None
+    for row in waiting[:REVIEWED_MAX]:
+        if row in keys:
+            _review_rule(state, keys[row], now)
+        elif row in state.offers:
+            key, rule, _ = state.offers[row]
+            if obsolescence(state, key, rule) or _is_by_thief(state, rule):
+                state.reached["offers withdrawn by the review"] += offers.withdraw(state, rule.scope, key[:2], now)
 
 
-def obsolescence(state, key):
+def _review_rule(state, key, now: int) -> None:
+    reason = obsolescence(state, key, state.rules.rule(key))
+    if reason is not None:
+        take_back(state, key, now) if reason == "stolen" else state.rules.end(key)
+        state.reached[f"reviewed as {reason}"] += 1
+    elif key[2] == SHARED:
+        offers.queue(state, [key[3]], key[:2], now)
+
+
+def _is_by_thief(state, rule: Rule) -> bool:
+    return rule.by is not None and state.keys[rule.by].stolen
+
+
+def obsolescence(state, key, rule: Rule):
     """Returns the reason why a rule or pending rule is obsolete, or None."""
-    rule, is_automatic = state.rules.rule(key), key[2] == POLICY
     if rule.action in BLOCKING and state.policies.protects(key[:2]):
         return "protected"
-    if is_automatic and state.policies.spares(rule.scope, key[:2]):
+    if rule.action in BLOCKING and key[2] != REQUESTED and state.policies.spares(tenant_of(rule.scope), key[:2]):
         return "spared"
+    if is_entry(key) and _is_by_thief(state, rule):
+        return "stolen"
     if rule.cause is not None and any(state.keys[kid].stolen for kid in rule.cause.keys):
         return "stolen"
-    if not is_automatic:
+    if key[2] not in AUTOMATIC:
         return None
     policy = state.policies.current.get(rule.cause.policy)
     if policy is None or policy.mode != (SHADOW if state.rules.held(key) == HELD_SHADOW else ENABLED):

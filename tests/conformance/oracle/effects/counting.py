@@ -7,7 +7,7 @@ from typing import NamedTuple
 from . import automatic
 from .conditions import Facts
 from .policies import SHADOW, Clause, Policy
-from .rules import HELD_BY_POLICY, HELD_DOUBTED, HELD_SHADOW, POLICY, Cause, Rule, rule_key
+from .rules import HELD_BY_POLICY, HELD_DOUBTED, HELD_SHADOW, POLICY, REQUESTED, Cause, Rule, rule_key
 from .scores import HALVINGS
 
 MEMORY_MS = 7 * 86_400_000
@@ -94,6 +94,7 @@ def count(state, subject, match: Match, now: int) -> list:
         in_force = {policy.revision_id() for policy in state.policies.in_force(event.tenant)}
         subject.counters = {key: other for key, other in subject.counters.items() if key[:2] in in_force}
         subject.counters[counter_id] = counter
+        subject.is_restricted |= event.is_restricted()
         needed_ms = max(now + clause.within_ms, counter.until_ms + MEMORY_MS if counter.offences else 0)
         kept_ms = needed_ms - HALVINGS * state.parameters["half_life_ms"]
         subject.ages_from_ms = max(subject.ages_from_ms, counter.until_ms, kept_ms)
@@ -103,7 +104,8 @@ def count(state, subject, match: Match, now: int) -> list:
 def _has_effect(state, match: Match) -> bool:
     if match.held() is None:
         return rule_key(match.name, POLICY, match.event.tenant, match.action()) in state.rules.active
-    return match.held() == HELD_SHADOW or bool(state.rules.of_target(match.name, match.event.tenant, match.action()))
+    keys = state.rules.of_target(match.name, match.event.tenant, match.action())
+    return match.held() == HELD_SHADOW or any(key[2] in (REQUESTED, POLICY) for key in keys)
 
 
 def _fire(state, subject, match: Match, counter: Counter, run: list, now: int) -> list:
@@ -115,8 +117,8 @@ def _fire(state, subject, match: Match, counter: Counter, run: list, now: int) -
         rule = _rule_of(state, subject, match, run, number, ends_ms, now)
         entries = subject.counting(now, state.parameters) if match.clause.reads_score() else []
         ranked = sorted(entries, key=lambda entry: -entry.weight_at(now, state.parameters["half_life_ms"]))
-        partner = ranked[1].kid if len(ranked) > 1 else b""
-        answer = automatic.ask(state, match.name, match.policy, rule, match.held(), partner, now)
+        holders = rule.cause.payer + (ranked[1].kid if len(ranked) > 1 else b"")
+        answer = automatic.ask(state, match.name, match.policy, rule, match.held(), holders, now)
         if answer.counts_in_conduct:
             cited_keys = rule.cause.keys[: rule.cause.cited]
         if answer.is_held_back:
@@ -158,4 +160,5 @@ def _rule_of(state, subject, match: Match, run: list, number: int, ends_ms: int,
         payer=strongest.kid if strongest else _main_key(run),
     )
     priority = state.parameters["automatic_priority"]
-    return Rule(event.tenant, match.action(), priority, now, ends_ms, list(cited), "", state.height, cause=cause)
+    rule = Rule(event.tenant, match.action(), priority, now, ends_ms, list(cited), "", state.height, cause=cause)
+    return replace(rule, is_shareable=not event.is_restricted() and not subject.is_restricted)

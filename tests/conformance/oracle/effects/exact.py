@@ -7,9 +7,9 @@ from struct import pack
 from cybermesh.access import tenant_of
 from cybermesh.keys import ED25519
 
-from .automatic import Activity
 from .commands import markers_of
 from .encoding import encode, key_of
+from .offers import OFFERS_SPACE
 from .rules import row_key
 from .silence import REACHABILITY
 from .state import subject_key
@@ -17,7 +17,8 @@ from .state import subject_key
 RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = 11, 12, 29, 31, 32, 33, 34, 35, 36
 ACTIVITY, USAGE, PENDING, REVIEW, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS = 39, 40, 41, 42, 21, 7, 10, 44, 45
 SPACES = RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK, ACTIVITY, USAGE, PENDING, REVIEW
-SPACES += REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS
+SOURCES, SOURCE_COUNTS = 47, 48
+SPACES += SOURCES, SOURCE_COUNTS, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS, OFFERS_SPACE
 
 
 def exact_rows(state) -> dict:
@@ -28,7 +29,9 @@ def exact_rows(state) -> dict:
     for tenant in state.tenants():
         paths = rules.paths(tenant)
         counts = rules.room(tenant), rules.requested(tenant), len(paths)
-        rows[key_of(COUNTS, tenant)] = encode(counts)
+        pools = [rules.listed(tenant, action) for action in ("deny", "allow")]
+        pools += [rules.shared(tenant, is_pending) for is_pending in (False, True)]
+        rows[key_of(COUNTS, tenant)] = encode([*counts, *((total, sorted(each.items())) for total, each in pools)])
         rows |= {key_of(SCOPES, tenant, path.encode()): encode([path, count]) for path, count in paths.items()}
     for kid, ticket in fleet.tickets.items():
         fields = kid, ticket.scope, ticket.count, ticket.used, ticket.expires_ms, ticket.peers, ticket.withdrawn
@@ -39,6 +42,14 @@ def exact_rows(state) -> dict:
         rows[key_of(AGENTS, tenant_of(path), path.encode())] = encode([peer, *_status(agent)])
     rows |= {key_of(REPORTED, "*", key): encode(row) for key, row in state.versions.reported.items()}
     clock = fleet.silence
+    for source in clock.sources.values():
+        (tenant, owner), last = source.owner, source.last
+        watch = source.path, REACHABILITY.index(source.reachability), source.deadline_ms, source.queued_ms
+        fields = watch, last.kid, last.signed_ms, last.at_ms, *last.facts
+        rows[key_of(SOURCES, tenant, f"{owner}\0{source.name}".encode())] = encode(fields)
+    for tenant, owner in clock.owners:
+        count = sum(source.owner == (tenant, owner) for source in clock.sources.values())
+        rows[key_of(SOURCE_COUNTS, tenant, owner.encode())] = encode([count])
     for at_ms, path in clock.queue():
         rows[key_of(AGENT_DUE, "*", at_ms.to_bytes(8, "big") + path.encode())] = encode([at_ms, path])
     if clock.set_ms is not None:
@@ -52,7 +63,8 @@ def _subject_row(subject) -> bytes:
         (name, counter.offences, counter.until_ms, b"".join(pack(">Q4s32s", *count) for count in counter.counts))
         for name, counter in sorted(subject.counters.items())
     ]
-    return encode([subject.ages_from_ms, entries, subject.published, subject.counts_from_ms, counters])
+    score = subject.ages_from_ms, entries, subject.published
+    return encode([*score, subject.counts_from_ms, counters, subject.is_restricted])
 
 
 def _conduct_rows(state) -> dict:
@@ -69,7 +81,8 @@ def _expiring_rows(state) -> dict:
     rows |= {row_key(key): pending.row(key) for key, pending in state.rules.pending.items()}
     rows |= {key: encode([marker.seq, marker.expires_ms]) for key, marker in state.markers.items()}
     rows |= {key: encode(budget.row()) for key, budget in state.budgets.items()}
-    for key, at_ms in state.expiries().items():
+    rows |= {key: encode([offer.rule.row(offer.key), offer.receivers]) for key, offer in state.offers.items()}
+    for at_ms, key in state.expiries():
         rows[key_of(DUE, "*", at_ms.to_bytes(8, "big") + sha256(key).digest())] = encode([at_ms, key])
     return rows
 
@@ -77,10 +90,8 @@ def _expiring_rows(state) -> dict:
 def _policy_rows(state) -> dict:
     rows = {}
     for (tenant, policy), one in state.activity.items():
-        if one != Activity():
-            numbers = one.revision, one.matches, one.blocks, one.late, one.too_wide, one.too_many
-            row = [policy, *numbers]
-            rows[key_of(ACTIVITY, tenant, "/".join(policy).encode())] = encode(row)
+        numbers = one.revision, one.matches, one.blocks, one.late, one.too_wide, one.too_many
+        rows[key_of(ACTIVITY, tenant, "/".join(policy).encode())] = encode([policy, *numbers])
     for (tenant, policy, position, kid), meters in state.usage.items():
         name = "/".join(policy).encode() + bytes([0, position]) + (kid or b"")
         rows[key_of(USAGE, tenant, name)] = encode([[policy, position, kid], *meters])

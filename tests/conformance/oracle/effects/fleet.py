@@ -145,18 +145,13 @@ class Fleet:
         return APPLIED
 
     def _acknowledge(self, event, enforcement, now: int) -> str:
-        parameters = self.state.parameters
         if enforcement.chain != self.state.chain or enforcement.height >= self.state.height:
             return "agent.request"
         if self._holder(event.entity_value) != event.producer:
             return "agent.unknown"
         agent = self.agents[event.entity_value]
-        if agent.last and event.created_at_ms <= agent.last.signed_ms:
-            return "agent.repeated"
-        if not -parameters["max_age_ms"] <= event.created_at_ms - now <= parameters["ahead_ms"]:
-            return "agent.clock"
-        if agent.last and now - agent.last.at_ms < parameters["agent_ack_min_ms"]:
-            return "agent.too_often"
+        if refused := self.silence.untimely(agent.last, event.created_at_ms, now):
+            return refused
         before = agent.last and agent.last.enforcement
         was_whole = before and not before.failed and not before.paused_until_ms
         if not was_whole or before.exceptions > enforcement.exceptions or before.kinds != enforcement.kinds:

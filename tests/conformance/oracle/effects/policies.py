@@ -34,10 +34,11 @@ class Clause:
     within_ms: int
     for_ms: list
     message: str
+    partners: list
 
     def matches(self, facts) -> bool:
-        """Returns whether the condition holds and the requirement does not."""
-        return facts.value(self.condition) and not facts.value(self.require)
+        """Returns whether the condition holds and the requirement does not. A clause with partners matches no event."""
+        return not self.partners and facts.value(self.condition) and not facts.value(self.require)
 
     def reads_score(self) -> bool:
         """Returns whether the clause reads the entries of the subject."""
@@ -70,6 +71,7 @@ class Policy:
         self.protected = Protection(map(_subject, plain.get("protected", [])))
         self.weight, self.max_blocks = plain.get("weight"), plain.get("max_blocks", MAX_BLOCKS)
         self.never_block = Protection(map(_subject, plain.get("never_block", [])))
+        self.share_with = plain.get("share_with", [])
         self.clauses = [_clause(*entry) for entry in enumerate(plain.get("rules", []))]
         self.quotas = [_quota(one) for one in plain.get("quotas", [])]
 
@@ -114,6 +116,10 @@ class Policies:
         found = [one for one in self.in_force(tenant) if one.mode == ENABLED]
         return sorted(found, key=lambda one: one.tenant == ALL_TENANTS)
 
+    def receivers(self, tenant: str) -> list:
+        """Returns the tenants with which a tenant shares, ascending."""
+        return sorted({receiver for policy in self.enabled(tenant) for receiver in policy.share_with})
+
     def protects(self, name) -> bool:
         """Returns whether a subject is protected."""
         return BUILT_IN.covers(name) or any(policy.protected.covers(name) for policy in self.enabled(ALL_TENANTS))
@@ -137,6 +143,8 @@ def _fit_together(policies: list) -> bool:
     bounds = (
         (len(policies), 20),
         (len(clauses), 64),
+        (sum(bool(clause.partners) for clause in clauses), 4),
+        (sum(len(policy.share_with) for policy in policies), 16),
         (sum(clause.count for clause in clauses if clause.for_ms), 400),
         (sum(bool(clause.distinct) for clause in clauses), 16),
         (sum(len(policy.quotas) for policy in policies), 16),
@@ -169,6 +177,7 @@ def _clause(position: int, plain: dict) -> Clause:
         within_ms=_amount(plain.get("within", "0s"), TIMES_MS),
         for_ms=[_amount(one, TIMES_MS) for one in ([lifetimes] if isinstance(lifetimes, str) else lifetimes)],
         message=plain.get("message", ""),
+        partners=plain.get("partners", []),
     )
 
 

@@ -3,7 +3,7 @@
 from functools import cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
-from .subjects import network, normalize
+from .subjects import contains, network, normalize
 
 FIXED = [
     ip_network(text)
@@ -23,7 +23,7 @@ FIXED = [
 # The IPv6 prefixes that are followed by an embedded IPv4 address.
 EMBEDDINGS = [ip_network(text) for text in ("::ffff:0:0/96", "::/96", "64:ff9b::/96", "2002::/16")]
 
-SHORTEST = {4: 8, 6: 32}
+SHORTEST = {4: 8, 6: 24}
 
 
 class Protection:
@@ -34,6 +34,7 @@ class Protection:
         subjects = [normalize(kind, value) or (kind, value) for kind, value in listed]
         self.named = set(subjects)
         fitting = [subject for subject in subjects if normalize(*subject) is not None]
+        self.hosts = [subject for subject in fitting if subject[0] == "host"]
         listed_networks = [found for found in map(network, fitting) if found is not None]
         self.networks = [every for found in FIXED + listed_networks for every in (found, *inside(found))]
         self.covers = cache(self._covers)
@@ -41,6 +42,8 @@ class Protection:
     def _covers(self, subject) -> bool:
         """Returns whether a canonical subject is protected."""
         if subject[0] == "validator" or subject in self.named:
+            return True
+        if any(contains(host, subject) or contains(subject, host) for host in self.hosts):
             return True
         own = network(subject)
         return own is not None and any(map(self._covers_network, [own, *inside(own)]))

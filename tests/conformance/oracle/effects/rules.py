@@ -1,6 +1,7 @@
 """The store of rules and pending rules, with their room (sections 7 and 12).
 
 A rule's key is (kind, value, origin, scope, action). A pending rule's key adds the name of its policy, or the empty string.
+The origin of a list's entry is `list/NAME`.
 """
 
 from collections import Counter
@@ -15,12 +16,14 @@ from .encoding import encode, key_of
 from .protection import family_of
 
 PATHS_MAX = 10_000
+LISTS_MAX = 32
 PENDING_MS = 86_400_000
 SUSPEND = "suspend"
 BLOCKING = ("deny", "quarantine")
-REQUESTED, POLICY = "requested", "policy"
+REQUESTED, POLICY, LIST, SHARED = "requested", "policy", "list", "shared"
+AUTOMATIC = (POLICY, SHARED)
 # The numbers of origins and actions in rows.
-ORIGINS = {REQUESTED: 2, POLICY: 3}
+ORIGINS = {REQUESTED: 2, POLICY: 3, LIST: 4, SHARED: 5}
 ACTIONS = {"deny": 1, "allow": 2, "quarantine": 3, SUSPEND: 4}
 HELD_BY_POLICY, HELD_SHADOW, HELD_TOO_WIDE, HELD_TOO_MANY, HELD_APPROVAL, HELD_LIFT = range(1, 7)
 HELD_CROWDED, HELD_DOUBTED = 7, 8
@@ -43,7 +46,16 @@ class Cause(NamedTuple):
     is_migrated: bool
     cited: int
     keys: list
-    payer: bytes
+    payer: bytes | None
+    partners: tuple = ()
+
+    def origin(self) -> str:
+        """Returns the origin of the clause's rules."""
+        return SHARED if self.partners else POLICY
+
+    def payers(self) -> tuple:
+        """Returns the key and the partners whose room and budgets the rule takes."""
+        return self.payer, self.partners
 
 
 @dataclass
@@ -60,6 +72,7 @@ class Rule:
     height: int = 0
     by: bytes | None = None
     cause: Cause | None = None
+    is_shareable: bool = True
 
     def cited(self) -> dict:
         """Returns the key of each event that the rule's clause has cited."""
@@ -67,8 +80,10 @@ class Rule:
 
     def row(self, key) -> list:
         """Returns the fields of the rule's row."""
-        what = key[:2], ORIGINS[key[2]], ACTIONS[self.action], self.scope, self.priority, self.made_ms, self.expires_ms
-        return [*what, self.reason.encode(), self.rests_on, self.by, self.height, self.cause]
+        origin, _, list_name = key[2].partition("/")
+        what = key[:2], ORIGINS[origin], ACTIONS[self.action], self.scope, self.priority, self.made_ms, self.expires_ms
+        why = self.reason.encode(), self.rests_on, self.by, self.height, self.cause
+        return [*what, *why, list_name or None, self.is_shareable]
 
 
 @dataclass
@@ -130,28 +145,49 @@ class Rules:
             used.append((len(families), families.count("ipv6")))
         return used
 
-    def has_room(self, key, payer: bytes, rules_max: int) -> bool:
-        """Returns whether an automatic rule or pending rule fits the limits of its tenant and its payer."""
-        if key in self.all_keys() and self.rule(key).cause.payer == payer:
+    def listed(self, tenant: str, action: str) -> tuple:
+        """Returns the number of a tenant's entries and pending entries with an action, and that of each list."""
+        keys = [key for key in self.all_keys() if is_entry(key) and (tenant_of(key[3]), key[4]) == (tenant, action)]
+        return len(keys), Counter(key[2].partition("/")[2] for key in keys)
+
+    def shared(self, tenant: str, is_pending: bool) -> tuple:
+        """Returns the number of a tenant's shared rules or pending shared rules, and that of each partner."""
+        keys = [key for key in (self.pending if is_pending else self.active) if key[2:4] == (SHARED, tenant)]
+        return len(keys), Counter(partner for key in keys for partner in self.rule(key).cause.partners)
+
+    def has_room(self, key, cause: Cause, rules_max: int) -> bool:
+        """Returns whether an automatic rule or pending rule fits the limits of its tenant and its payer or partners."""
+        if key in self.all_keys() and self.rule(key).cause.payers() == cause.payers():
             return True
         is_pending = len(key) > 5
+        if key[2] == SHARED:
+            total, by_partner = self.shared(key[3], is_pending)
+            return total < rules_max and any(by_partner[partner] < _quarter(rules_max) for partner in cause.partners)
         limits = [rules_max, rules_max // 2] if family_of(key[:2]) == "ipv6" else [rules_max]
-        used = zip(limits, self.room(key[3])[is_pending], self.room(key[3], payer)[is_pending])
+        used = zip(limits, self.room(key[3])[is_pending], self.room(key[3], cause.payer)[is_pending])
         return all(by_tenant < limit and by_payer < limit - limit // 4 for limit, by_tenant, by_payer in used)
 
     def paths(self, tenant: str) -> Counter:
         """Returns the number of rules of each path below a tenant."""
         return Counter(key[3] for key in self.active if key[3].startswith(tenant + "/"))
 
-    def lacks_room(self, scope: str) -> bool:
-        """Returns whether a scope is a new path of a tenant that has `PATHS_MAX` paths with rules."""
-        paths = self.paths(tenant_of(scope))
-        return "/" in scope and scope not in paths and len(paths) >= PATHS_MAX
+    def lacks_room(self, key) -> bool:
+        """Returns whether a rule has a new path, and its tenant has too many paths with rules."""
+        scope, paths = key[3], self.paths(tenant_of(key[3]))
+        return "/" in scope and scope not in paths and len(paths) >= (PATHS_MAX // 2 if is_entry(key) else PATHS_MAX)
 
-    def is_full(self, key, limit: int) -> bool:
-        """Returns whether an operator's rule is new, and its tenant has `limit` of them or no room for its path."""
-        is_new = key not in self.active and key not in self.pending
-        return is_new and (self.requested(tenant_of(key[3])) >= limit or self.lacks_room(key[3]))
+    def is_full(self, key, rules_max: int) -> bool:
+        """Returns whether an operator's rule or a list's entry is new, and has no room."""
+        if key in self.active or key in self.pending:
+            return False
+        is_pending = len(key) > 5
+        if not is_pending and self.lacks_room(key):
+            return True
+        if not is_entry(key):
+            return self.requested(tenant_of(key[3])) >= rules_max
+        total, by_list = self.listed(tenant_of(key[3]), key[4])
+        names = {*by_list, key[2].partition("/")[2]}
+        return total >= (rules_max if key[4] == "deny" else _quarter(rules_max)) or len(names) > LISTS_MAX
 
     def put(self, key, rule: Rule) -> None:
         """Makes or replaces a rule."""
@@ -161,25 +197,37 @@ class Rules:
     def propose(self, key, rule: Rule, held: int, now: int) -> None:
         """Makes or replaces a pending rule."""
         self.pending[key] = PendingRule(rule, held, now + PENDING_MS)
-        self.changes.append((*key[:5], PROPOSED))
+        self._audit(key, PROPOSED)
         self.reached[f"pending rules of reason {held}"] += 1
 
     def end(self, key) -> None:
         """Ends a rule or pending rule."""
         if key in self.pending:
             del self.pending[key]
-            self.changes.append((*key[:5], ENDED))
+            self._audit(key, ENDED)
         else:
             del self.active[key]
             self._note(key, LIFTED)
 
+    def _audit(self, key, change: int) -> None:
+        self.changes.append((*key[:2], key[2].partition("/")[0], *key[3:5], change))
+
     def _note(self, key, change: int) -> None:
         """Writes the audit entry of a rule, and sets the flag of the tenant's key that the rule is about."""
-        self.changes.append((*key, change))
+        self._audit(key, change)
         accused = self.keys.get(bytes.fromhex(key[1])) if key[0] == "producer" else None
         if accused is not None and accused.tenant == key[3]:
             self.quarantined[accused.kid] = any(rule_key(key[:2], origin, *key[3:]) in self.active for origin in ORIGINS)
             self.reached["quarantines of keys"] += change == MADE
+
+
+def _quarter(rules_max: int) -> int:
+    return -(-rules_max // 4)
+
+
+def is_entry(key) -> bool:
+    """Returns whether a key is that of a list's entry."""
+    return key[2].startswith(LIST)
 
 
 def rule_key(name, origin: str, scope: str, action: str):
@@ -189,14 +237,16 @@ def rule_key(name, origin: str, scope: str, action: str):
 
 def pending_key(key, rule: Rule):
     """Returns the key under which the rule with this key is proposed."""
-    return (*key, "/".join(rule.cause.policy) if key[2] == POLICY else "")
+    return (*key, "/".join(rule.cause.policy) if key[2] in AUTOMATIC else "")
 
 
 @cache
 def row_key(key) -> bytes:
     """Returns the key in the state of a rule or pending rule."""
     kind, value, origin, scope, action, *policy = key
+    origin, _, list_name = origin.partition("/")
     if policy:
         name = sha256(row_key((kind, value, REQUESTED, scope, action))).digest() + bytes([0, ORIGINS[origin]])
-        return key_of(PENDING_SPACE, tenant_of(scope), name + policy[0].encode())
-    return key_of(RULES_SPACE, scope, f"{kind}\0{value}\0".encode() + bytes([ORIGINS[origin], ACTIONS[action]]))
+        return key_of(PENDING_SPACE, tenant_of(scope), name + (list_name or policy[0]).encode())
+    name = f"{kind}\0{value}\0".encode() + bytes([ORIGINS[origin], ACTIONS[action]])
+    return key_of(RULES_SPACE, scope, name + list_name.encode())

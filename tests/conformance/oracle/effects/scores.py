@@ -35,6 +35,7 @@ class Subject:
     counts_from_ms: int = 0
     # The counters by (is the tenant's own policy, revision, position of the clause, is doubted).
     counters: dict = field(default_factory=dict)
+    is_restricted: bool = False
 
     def add(self, finding: Entry, own: Entry | None, now: int, half_life: int) -> None:
         """Makes a finding an entry if it is strong enough. `own` is the present entry of its producer."""

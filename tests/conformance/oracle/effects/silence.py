@@ -1,10 +1,11 @@
-"""The clock that stops with the chain, and the reachability of agents (section "Agents")."""
+"""The clock that stops with the chain, and the reachability of agents and sources (section "Agents")."""
 
 REACHABILITY = ABSENT, HEALTHY, STALE, UNREACHABLE = "absent", "healthy", "stale", "unreachable"
 # The quiet periods without an acknowledgement after which an agent is stale, and unreachable.
 STALE_PERIODS, UNREACHABLE_PERIODS = 2, 6
 TICK_MS_MAX = 30_000
 DEADLINES_MAX = 1_024
+WEEK_MS = 7 * 86_400_000
 
 
 class Silence:
@@ -12,6 +13,8 @@ class Silence:
 
     def __init__(self, agents: dict, parameters: dict):
         self.agents, self.parameters = agents, parameters
+        # The sources by path, and each (tenant, owner) that has ever had one.
+        self.sources, self.owners = {}, set()
         # The time on the clock, and the time of the newest block in which the clock ran.
         self.now_ms, self.set_ms = 0, None
         # A lower bound of the queue. The clock stands while it is None.
@@ -32,6 +35,9 @@ class Silence:
         if self.next_ms is None or self.next_ms > self.now_ms:
             return
         for _, path in [entry for entry in self.queue() if entry[0] <= self.now_ms][:DEADLINES_MAX]:
+            if path in self.sources:
+                self._expire_source(self.sources[path])
+                continue
             agent = self.agents[path]
             if agent.deadline_ms <= self.now_ms:
                 self.change(agent, STALE if agent.reachability == HEALTHY else UNREACHABLE)
@@ -39,11 +45,39 @@ class Silence:
             agent.queued_ms = None if agent.reachability == UNREACHABLE else agent.deadline_ms
         self.next_ms = min((at_ms for at_ms, _ in self.queue()), default=None)
 
+    def _expire_source(self, source) -> None:
+        if source.deadline_ms <= self.now_ms:
+            if source.reachability != ABSENT:
+                self.change(source, {HEALTHY: STALE, STALE: UNREACHABLE, UNREACHABLE: ABSENT}[source.reachability])
+            rest_ms = (UNREACHABLE_PERIODS - STALE_PERIODS) * self._quiet_ms()
+            source.deadline_ms = self.now_ms + (rest_ms if source.reachability == STALE else WEEK_MS)
+            if source.reachability == ABSENT:
+                del self.sources[source.path]
+        source.queued_ms = source.deadline_ms
+
+    def untimely(self, last, signed_ms: int, now: int):
+        """Returns the refusal for the date of an acknowledgement or a report, or None."""
+        if last and signed_ms <= last.signed_ms:
+            return "agent.repeated"
+        if not -self.parameters["max_age_ms"] <= signed_ms - now <= self.parameters["ahead_ms"]:
+            return "agent.clock"
+        if last and now - last.at_ms < self.parameters["agent_ack_min_ms"]:
+            return "agent.too_often"
+        return None
+
     def hear(self, agent) -> None:
         """Notes that an agent has enrolled or acknowledged. An earlier entry in the queue stays."""
         if agent.reachability != HEALTHY:
             self.change(agent, HEALTHY)
-        agent.deadline_ms = self.now_ms + STALE_PERIODS * self._quiet_ms()
+        self._set_deadline(agent, STALE_PERIODS * self._quiet_ms())
+
+    def retire(self, source) -> None:
+        """Notes the last report of a source."""
+        self.change(source, ABSENT)
+        self._set_deadline(source, self.parameters["max_age_ms"] + self.parameters["ahead_ms"])
+
+    def _set_deadline(self, agent, slack_ms: int) -> None:
+        agent.deadline_ms = self.now_ms + slack_ms
         agent.queued_ms = earliest(agent.queued_ms, agent.deadline_ms)
         self.next_ms, self.set_ms = earliest(self.next_ms, agent.queued_ms), self.block_ms
 
@@ -54,7 +88,8 @@ class Silence:
 
     def queue(self) -> list:
         """Returns the (time, path) of each queued deadline, ascending."""
-        return sorted((agent.queued_ms, path) for path, agent in self.agents.items() if agent.queued_ms is not None)
+        watched = self.agents | self.sources
+        return sorted((agent.queued_ms, path) for path, agent in watched.items() if agent.queued_ms is not None)
 
     def due_ms(self):
         """Returns the time by which the clock needs a block, or None."""

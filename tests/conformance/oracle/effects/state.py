@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 
 from cybermesh.access import ALL_TENANTS
-from cybermesh.agents import ENFORCED, ENROL
+from cybermesh.event_rules import ENFORCED, ENROL, REPORT
 
-from . import automatic, commands, quotas
+from . import automatic, commands, quotas, shared
 from .conditions import Facts
 from .encoding import key_of
 from .findings import apply_finding, is_evidence
@@ -22,6 +22,7 @@ from .rights import Rights
 from .rules import Rules, row_key
 from .scores import HALVINGS, Subject
 from .silence import earliest
+from .sources import apply_report
 from .slots import Conduct
 from .subjects import normalize
 from .verdicts import VERDICTS, apply_verdict
@@ -29,6 +30,8 @@ from .versions import Versions
 from .window import Windows
 
 RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Suspend.v1", "Rule.Lift.v1", "Rule.Approve.v1")
+RULES += ("Rule.DenyList.v1", "Rule.AllowList.v1")
+TLP_GREEN = 2
 ROWS_PER_CHANGE = 2
 EXPIRIES_MAX = 4_096
 SUBJECTS_SPACE = 10
@@ -58,6 +61,8 @@ class Event:
     # The bytes of the event with its share of its bundle's signatures, and those of the whole signed event.
     size: int = 0
     signed_size: int = 0
+    # The bytes of the event alone.
+    bare_size: int = 0
     title: str = ""
     labels: dict = field(default_factory=dict)
     device_id: str = ""
@@ -65,6 +70,10 @@ class Event:
     layer: int = 0
     clearance: int = 0
     tlp: int = 0
+
+    def is_restricted(self) -> bool:
+        """Returns whether the event must make no offer."""
+        return self.clearance > 0 or self.tlp > TLP_GREEN
 
     def time(self, now: int) -> int:
         """Returns the time at which the event counts."""
@@ -89,8 +98,10 @@ class State:
         # The rows of subjects by (tenant, kind, value).
         self.subjects = {}
         self.conduct = defaultdict(Conduct)
-        # The markers and the budgets by the keys of their rows.
-        self.markers, self.budgets = {}, {}
+        # The markers, the budgets and the offers by the keys of their rows.
+        self.markers, self.budgets, self.offers = {}, {}, {}
+        # The receivers to settle: (time, (tenant, kind, value)).
+        self.queued = set()
         # The audit leaves of the current block: (kind, kid, stream, first, last, bitmap).
         self.audit = []
         # The rows of subjects before the current block, and the keys of those that it has changed.
@@ -117,13 +128,25 @@ class State:
         self.fleet.silence.begin_block(now)
 
     def _expire(self, now: int) -> None:
-        due = sorted((at_ms, sha256(key).digest(), key) for key, at_ms in self.expiries().items() if at_ms <= now)
         rules = {row_key(key): key for key in self.rules.all_keys()}
-        for _, _, key in due[:EXPIRIES_MAX]:
-            if key in rules:
+        queued = {subject_key(key): key for _, key in self.queued}
+        due = self._due(now)
+        for _ in range(EXPIRIES_MAX):
+            if not due:
+                return
+            at_ms, _, key = due.pop(0)
+            if key in queued:
+                self.queued.remove((at_ms, queued[key]))
+                shared.settle(self, queued[key][0], queued[key][1:], now)
+                # Settling can end or prolong rows that were due.
+                due = self._due(now)
+            elif key in rules:
                 self.rules.end(rules[key])
             else:
-                del (self.markers if key in self.markers else self.budgets)[key]
+                del next(rows for rows in (self.markers, self.budgets, self.offers) if key in rows)[key]
+
+    def _due(self, now: int) -> list:
+        return sorted((at_ms, sha256(key).digest(), key) for at_ms, key in self.expiries() if at_ms <= now)
 
     def end_block(self, now: int) -> None:
         """Ends a block: reviews rules, deletes the old rows of subjects, and publishes scores."""
@@ -144,14 +167,15 @@ class State:
                 del self.subjects[key]
                 self.evicted += not expired
 
-    def expiries(self) -> dict:
-        """Returns the expiry of each rule, pending rule, marker and budget, by the key of its row."""
+    def expiries(self) -> list:
+        """Returns the time and the key of each rule, pending rule, marker, budget, offer and queued receiver."""
         rules = {row_key(key): rule for key, rule in (self.rules.active | self.rules.pending).items()}
-        return {key: row.expires_ms for key, row in (rules | self.markers | self.budgets).items()}
+        rows = [(row.expires_ms, key) for key, row in (rules | self.markers | self.budgets | self.offers).items()]
+        return rows + [(at_ms, subject_key(key)) for at_ms, key in self.queued]
 
     def due_ms(self):
         """Returns the time by which an expiry or the agents' clock needs a block, or None."""
-        return earliest(self.fleet.silence.due_ms(), *self.expiries().values())
+        return earliest(self.fleet.silence.due_ms(), *(at_ms for at_ms, _ in self.expiries()))
 
     @contextmanager
     def edit(self, tenant: str, name, now: int, is_change: bool = False):
@@ -193,6 +217,8 @@ class State:
         refused = author_outcome(key, event)
         if refused is not None:
             return refused
+        if event.type == REPORT:
+            return apply_report(self, key, event, now)
         if key.of_agent:
             return self.fleet.apply(event, now)
         refused, leaves = self.windows.claim(event, now, self.parameters)
@@ -235,7 +261,7 @@ def author_outcome(key, event: Event):
         return "authn.deny.revoked"
     if not key.demands() <= set(event.algorithms):
         return "authn.deny.demand_raised"
-    if not key.lists(event.type):
+    if not key.lists(event.type) and event.type != REPORT:
         return "authz.deny.type"
     if key.tenant != event.tenant:
         return "authz.deny.tenant"

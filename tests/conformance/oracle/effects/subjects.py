@@ -41,6 +41,28 @@ def network(subject):
     return ip_network(value) if kind in ("ip", "cidr") else None
 
 
+def of_attacker(subject):
+    """Returns the /64 of an address in 2000::/3 outside Teredo, and any other subject unchanged."""
+    if subject[0] == "ip" and contains(("cidr", "2000::/3"), subject) and not contains(("cidr", "2001::/32"), subject):
+        return "cidr", str(network(subject).supernet(new_prefix=64))
+    return subject
+
+
+def is_wildcard(subject) -> bool:
+    """Returns whether a canonical subject stands for all names below a domain."""
+    return subject[0] == "host" and subject[1].startswith("*.")
+
+
+def contains(outer, inner) -> bool:
+    """Returns whether two canonical subjects are equal, or the first is a prefix or wildcard around the second."""
+    if is_wildcard(outer):
+        return inner[0] == "host" and inner[1].endswith(outer[1][1:])
+    wide, narrow = network(outer), network(inner)
+    if wide is None or narrow is None:
+        return outer == inner
+    return wide.version == narrow.version and narrow.subnet_of(wide)
+
+
 def _address(text: str):
     """Parses an address, converting a mapped address to IPv4."""
     if "%" in text:
@@ -81,6 +103,8 @@ def _host(text: str):
     if address is not None:
         return address
     labels = host.split(".")
+    if labels[0] == "*" and len(labels) > 2:
+        del labels[0]
     fits = len(host) <= HOST_MAX and all(LABEL.match(label) for label in labels)
     if not fits or DIGITS.match(labels[-1]) or labels[-1].startswith("0x"):
         return None

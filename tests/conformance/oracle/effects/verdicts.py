@@ -3,6 +3,7 @@
 import re
 
 from .commands import in_order
+from .offers import offer_key, withdraw
 from .protection import site_of
 from .rules import BLOCKING, HELD_SHADOW, WITHOUT_CONDUCT
 from .scores import Subject
@@ -29,11 +30,17 @@ def _judge(state, event, name, judged: bytes, now: int):
     citing = [key for key in keys if judged in rules.rule(key).cited()]
     signers = [entry.kid for entry in state.subjects.get((tenant, *name), Subject()).entries if entry.event == judged]
     signers += [rules.rule(key).cited()[judged] for key in citing]
+    offer = state.offers.get(offer_key(tenant, name))
+    is_offered = offer is not None and judged in offer.rule.cited()
+    if is_offered:
+        signers.append(offer.rule.cited()[judged])
     if event.producer in signers:
         return "verdict.own"
     if event.type == CONFIRM or not signers:
         return "verdict.recorded"
 
+    if is_offered:
+        state.reached["offers withdrawn by a verdict"] += withdraw(state, tenant, name, now)
     with state.edit(tenant, name, now) as subject:
         subject.entries = [entry for entry in subject.entries if entry.event != judged]
     made_ms = [rules.rule(key).made_ms for key in citing if rules.held(key) not in WITHOUT_CONDUCT]
@@ -50,6 +57,10 @@ def take_back(state, key, now: int) -> None:
     """Ends a rule or pending rule, and removes its offence from the row of its subject."""
     rule, held = state.rules.rule(key), state.rules.held(key)
     state.rules.end(key)
+    if rule.cause is None:
+        return
+    if held is None and rule.action == "deny":
+        withdraw(state, rule.scope, key[:2], now)
     if (rule.scope, *key[:2]) not in state.subjects:
         return
     policy = next((found for found in state.policies.in_force(rule.scope) if found.id == rule.cause.policy), None)

@@ -1,10 +1,13 @@
 """Section "Agents": tickets, enrolments, acknowledgements and silence, and their comparison in a trace."""
 
 from cybermesh.agents import ENFORCED, ENROL, MEDIA_TYPE
+from cybermesh.event_rules import REPORT
 from cybermesh.keys import KeyList
 from cybermesh.messages import ENFORCEMENT, ENROLMENT, SIGNATURE
 from cybermesh.protobuf import encode
+from effects.exact import SOURCES, exact_rows
 from effects.fleet import Ticket
+from effects.sources import SOURCE_REPORT
 
 from .fixture import CHAIN, DAY, MINUTE, T0, Fixture, assert_equal
 from .sample_trace import govern, item, sample_trace
@@ -111,6 +114,18 @@ def a_silent_agent_is_stale_after_two_periods_and_unreachable_after_six():
 def a_standstill_counts_as_30_seconds():
     found = transitions(enrolled(), range(DAY, DAY + 3 * QUIET, 15_000))
     assert_equal(found, [(DAY + 2 * QUIET - 30_000, "stale")])
+
+
+def a_silent_source_is_forgotten_after_a_week():
+    fixture = Fixture().at(0)
+    report = fields(REPORT, b"", "web-1/sshd", encode(SOURCE_REPORT, SOURCE_REPORT.new(chain=CHAIN, read=1)))
+    del report["producer"]
+    outcomes = [fixture.submit("a1", **report | {"entity_kind": kind}) for kind in ("agent", "source", "source")]
+    assert_equal(outcomes, ["agent.request", "agent.applied", "agent.repeated"])
+    assert_equal(sum(key[0] == SOURCES for key in exact_rows(fixture.state)), 1)
+    found = transitions(fixture, range(0, 8 * DAY, 30_000))
+    assert_equal(found, [(2 * QUIET, "stale"), (6 * QUIET, "unreachable"), (6 * QUIET + 7 * DAY, "absent")])
+    assert_equal(fixture.state.due_ms(), None)
 
 
 def agent_trace(path: str) -> list:

@@ -17,7 +17,7 @@ OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
 GRANT = {"role": "viewer", "tenant": "acme", "clearance": 2, "layer": 0, "device": None, "expires_ms": T0}
 ATTRIBUTES = dict(title="", labels={}, device_id="", schema_version=1, layer=0, clearance=0, tlp=0)
-ATTRIBUTES |= dict(size=99, signed_size=199)
+ATTRIBUTES |= dict(size=99, signed_size=199, bare_size=50)
 
 
 def key_row(name: str, **changed) -> dict:

@@ -1,12 +1,14 @@
 //! Tests the HTTP sink against a server on the loopback interface.
 
+mod chat;
+
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
 use cybermesh_service::credentials::Access;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, Uri};
@@ -24,6 +26,8 @@ pub(crate) struct Server {
     /// Chooses another status, by the target and the body of a request.
     pub(crate) status: Status,
     authorization: &'static str,
+    pub(crate) content_type: &'static str,
+    retry_after: &'static str,
     /// The target and the body of each accepted request.
     pub(crate) accepted: Vec<(String, String)>,
 }
@@ -38,7 +42,7 @@ async fn answer(server: Shared, request: Request<Incoming>) -> Result<Response<F
     let status = match (server.status)(head.uri.path(), &body) {
         Some(status) => status,
         None if head.headers[AUTHORIZATION] != server.authorization => 401,
-        None if head.headers[CONTENT_TYPE] != "application/x-ndjson" => 415,
+        None if head.headers[CONTENT_TYPE] != server.content_type => 415,
         None if body.contains("bad") => 422,
         None if body.contains("busy") => 429,
         None => {
@@ -48,14 +52,19 @@ async fn answer(server: Shared, request: Request<Incoming>) -> Result<Response<F
     };
     let echo =
         Full::new(Bytes::from(format!("{} {}", head.uri, head.headers[AUTHORIZATION].to_str().unwrap())));
-    Ok(Response::builder().status(status).body(echo).unwrap())
+    Ok(Response::builder().status(status).header(RETRY_AFTER, server.retry_after).body(echo).unwrap())
 }
 
 pub(crate) async fn start() -> (HttpSink, Shared, TempDir) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/in?key=hidden", listener.local_addr().unwrap());
-    let server =
-        Server { status: Box::new(|_, _| None), authorization: "Bearer secret", accepted: Vec::new() };
+    let server = Server {
+        status: Box::new(|_, _| None),
+        authorization: "Bearer secret",
+        content_type: "application/x-ndjson",
+        retry_after: "0",
+        accepted: Vec::new(),
+    };
     let server = Arc::new(Mutex::new(server));
     let shared = server.clone();
     tokio::spawn(async move {

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::*;
-use crate::sinks::http::HttpSink;
 use crate::sinks::http::tests::{Shared, start};
+use crate::sinks::http::{BodyFormat, HttpSink};
 use crate::skip::skip_records;
 
 /// An idle chain that sends two of its six heights at a time.
@@ -149,4 +149,17 @@ async fn record_without_a_verdict_waits_until_the_operator_skips_it() {
         assert!(endpoint.attempts(10).await);
         assert_eq!((endpoint.dead_letters().as_str(), endpoint.delivered().split(' ').count()), (bad, 5));
     }
+}
+
+#[tokio::test]
+async fn summary_comes_although_the_chain_is_idle() {
+    let mut endpoint = Endpoint::new(|_, _| None).await;
+    endpoint.server.lock().unwrap().content_type = "application/json";
+    let summary = toml::from_str("after = 0\nseconds = 1\nenvelope.n = '${record.count}'").unwrap();
+    endpoint.task.sink = endpoint.task.sink.with_format(BodyFormat::Json, Some(summary));
+    assert!(endpoint.attempts(6).await);
+
+    assert_eq!(tokio::time::timeout(Duration::from_secs(60), endpoint.attempts(1)).await, Ok(true));
+    assert_eq!(endpoint.task.sink.due_at(), None);
+    assert!(!endpoint.server.lock().unwrap().accepted.is_empty());
 }

@@ -15,8 +15,8 @@ use tokio::sync::OnceCell;
 
 /// A page ends with the row that reaches 64 KiB, so that the buffers of 2,048 agents fit their budget.
 pub(in crate::api) const PAGE_BYTES: usize = 64 * 1024;
-/// The cache keeps 1,024 pages, or 64 MiB of protobuf, which is more than 200,000 rules.
-const PAGES_MAX: usize = 1024;
+/// The cache keeps 2,048 pages, or 128 MiB of protobuf, which is about a tenant's 425,000 rules.
+const PAGES_MAX: usize = 2048;
 
 /// Fields of a protobuf message. Protobuf merges concatenated fields, so a reader only copies these bytes.
 #[derive(Default)]

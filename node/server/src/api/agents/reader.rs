@@ -29,8 +29,8 @@ use crate::chain::ReadError;
 const FRESH_INTERVAL: Duration = Duration::from_secs(14);
 /// A stream has one round in 100 ms, so that a burst of changes shares one proof. A single change does not wait.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
-/// A client has 2 minutes for a round, which is enough for 100,000 rules at 2 Mbit/s.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(120);
+/// A client has 5 minutes for a round, which is enough for a tenant's 425,000 rules at 4 Mbit/s.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(300);
 /// A reader that is ahead of the node waits 5 s for it.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A reader gets all rows if the changes have 4,096 rows more than the subtree.

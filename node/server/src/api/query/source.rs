@@ -25,8 +25,8 @@ use crate::chain::{ReadError, missing_data};
 
 /// An answer that needs more than 5,000 reads, or about 50 ms, begins again in the queue of searches.
 const QUICK_READS_MAX: usize = 5000;
-/// There, it may take 500,000 reads, which cover one tenant at its limits.
-const READS_MAX: usize = 500_000;
+/// There, it may take 1,000,000 reads, which cover one tenant at its limits.
+const READS_MAX: usize = 1_000_000;
 /// A proof takes no further row or list once it has 2 MiB.
 const PROOF_BYTES: usize = 2 * 1024 * 1024;
 /// A proof has no list of more than 5,000 rows, which would hardly fit.

@@ -57,7 +57,10 @@ impl Selection {
                 .scope
                 .as_deref()
                 .is_none_or(|scope| binds(scope, &fields.scope) || binds(&fields.scope, scope))
-            && (self.subject.is_none() || self.subject == fields.subject)
+            && self
+                .subject
+                .as_ref()
+                .is_none_or(|wanted| fields.subject.iter().any(|found| wanted.finds(found)))
             && same(&self.correlation, &fields.correlation)
             && same(&self.user, &fields.user)
             && same(&self.r#type, &fields.r#type)
@@ -71,8 +74,8 @@ impl Selection {
             .subject
             .as_ref()
             .map(|Subject { kind, value }| format!("{kind}:{}", nameless(value.as_str())));
-        Vec::from_iter([topic, subject, self.correlation.clone(), self.r#type.clone()].into_iter().flatten())
-            .join(" ")
+        let case = self.correlation.as_deref().map(|case| nameless(case).to_owned());
+        Vec::from_iter([topic, subject, case, self.r#type.clone()].into_iter().flatten()).join(" ")
     }
 }
 

@@ -71,7 +71,7 @@ pub(super) fn describe(filter: &pb::Filter) -> String {
         ("since", time(filter.since)),
         ("until", time(filter.until)),
         ("subject", format!("{} {}", filter.kind, nameless(&filter.subject)).trim().to_owned()),
-        ("case", filter.correlation_id.clone()),
+        ("case", nameless(&filter.correlation_id).to_owned()),
         ("producer", filter.producers.join(",")),
         ("type", filter.types.join(",")),
         ("severity", if filter.severity == 0 { String::new() } else { filter.severity.to_string() }),
@@ -167,12 +167,17 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
         (true, true) => {}
         (false, true) => {
             let prefix = format!("{kind} ");
-            conditions
-                .push(Condition::new(events::SUBJECT, move |_, found| found.starts_with(prefix.as_bytes())));
+            // A /64 stands for an IPv6 attacker, and so counts as an address.
+            let is_ip = kind == "ip";
+            conditions.push(Condition::new(events::SUBJECT, move |_, found| {
+                found.starts_with(prefix.as_bytes())
+                    || is_ip && found.starts_with(b"cidr ") && found.ends_with(b"/64")
+            }));
         }
         (_, false) => {
-            let Subject { kind, value } = parse_subject(subject, kind)?;
-            conditions.push(Condition::one_of(events::SUBJECT, [format!("{kind} {value}")]));
+            let named = parse_subject(subject, kind)?;
+            let names = [named.of_attacker(), named].map(|Subject { kind, value }| format!("{kind} {value}"));
+            conditions.push(Condition::one_of(events::SUBJECT, names));
         }
     }
     for (column, text) in [(events::CASE, &filter.correlation_id), (events::RESOURCE, &filter.resource)] {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::checks::{Check, DEBUG_REPORT, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
     DAY_MS, DOUBTED_KEYS, ENDING_READERS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING,
-    QUOTA_USED, SILENT_AGENTS, Samples, WINDOW_MS,
+    QUOTA_USED, SILENT_AGENTS, SILENT_SOURCES, SOURCES_BEHIND, Samples, WINDOW_MS,
 };
 
 const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
@@ -317,6 +317,26 @@ const ALERTS: &[Alert] = &[
         seen: ["no agent is silent", "agents are stale or unreachable, and may lack new rules; agents: {}"],
         remedy: "start the agent on each silent host, or remove it",
         command: "cybermesh agent list",
+    },
+    Alert {
+        name: "SourcesSilent",
+        check: "sources",
+        condition: Condition::Above(SILENT_SOURCES, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no source is silent", "sources are stale or unreachable, so attacks go unseen; sources: {}"],
+        remedy: "start the gateway, restore its log, journal or broker, or forget the source",
+        command: "cybermesh producer list",
+    },
+    Alert {
+        name: "SourcesBehind",
+        check: "source lag",
+        condition: Condition::Above(SOURCES_BEHIND, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no source is behind", "sources are behind, so their findings come late; sources: {}"],
+        remedy: "raise a full quota or quieten the detector; if the source has read nothing, check its input",
+        command: "cybermesh producer list",
     },
     Alert {
         name: "ReaderKeysEnding",

@@ -152,6 +152,14 @@ fn silent_agent_warns_until_it_acknowledges() {
 }
 
 #[test]
+fn source_warns_while_it_is_silent_or_behind() {
+    for (check, metric) in [("sources", SILENT_SOURCES), ("source lag", SOURCES_BEHIND)] {
+        let count = |second: u64| values(&[(metric, u64::from((100..200).contains(&second)))]);
+        assert_eq!(changes(check, 300, count), [(100, Severity::Warning), (200, Severity::Ok)]);
+    }
+}
+
+#[test]
 fn reader_in_its_last_period_warns_until_it_has_more() {
     let ending = |second: u64| values(&[(ENDING_READERS, u64::from((100..200).contains(&second)))]);
     assert_eq!(changes("readers", 300, ending), [(100, Severity::Warning), (200, Severity::Ok)]);

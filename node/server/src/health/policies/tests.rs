@@ -12,7 +12,15 @@ const RATE: Rate = Rate { amount: 100, period_ms: 60_000 };
 fn rows(mode: Mode, rate: Rate) -> Rows {
     let condition = Condition::default();
     let (name, action, message) = (Text::new("all").unwrap(), Action::Count, String::new());
-    let rule = Clause { name, condition: condition.clone(), require: None, action, trigger: None, message };
+    let rule = Clause {
+        name,
+        condition: condition.clone(),
+        require: None,
+        action,
+        trigger: None,
+        message,
+        partners: Vec::new(),
+    };
     let quota = Quota { condition, per: Per::Producer, events: Some(rate), bytes: None, priority: None };
     let policy = Policy { clauses: vec![rule], quotas: vec![quota], ..Policy::defaults() };
     let account = Account { policy: policy.id.clone(), quota: 0, kid: None };

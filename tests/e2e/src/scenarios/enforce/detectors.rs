@@ -22,14 +22,14 @@ use crate::error::ensure;
 use crate::programs::{Programs, command_in, unpacked};
 use crate::{Plan, TestError};
 
-const ATTACKER: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 66));
-const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 67));
+pub(super) const ATTACKER: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 66));
+pub(super) const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 67));
 const SSH_PORT: u16 = 2222;
 /// A connection that the host allows opens at once, so this time only bounds the wait for a dropped one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The line with which the gateway says that it has fixed its position in a file.
-const FOLLOWING: &str = "gateway_following";
+pub(super) const FOLLOWING: &str = "gateway_following";
 
 const SIGNATURE: &str = "Log4j lookup in the user agent";
 const RULE_OPTIONS: &str = r#"flow:established,to_server; http.user_agent; content:"${jndi:"; classtype:attempted-admin; sid:1000001;"#;
@@ -46,19 +46,15 @@ const RSYSLOG: &str = r#"
 
 /// sshd gets its own `/dev/log` and accounts. It runs as `alice`, because as root it would need a second user.
 const SSHD: &str = r#"
-    ssh-keygen -q -t ed25519 -N '' -f host.key
+    for key in host.key key-1 key-2 key-3 key-4; do ssh-keygen -q -t ed25519 -N '' -f $key; done
     echo "alice:$(echo secret | openssl passwd -6 -stdin):1000:1000::/:/bin/sh" >passwd
     mkdir dev; mount --rbind /dev dev; mount -t tmpfs none /dev; mount --bind passwd /etc/passwd
     ln -s "$PWD/dev/null" "$PWD/dev/urandom" /dev; ln -s "$PWD/syslog" /dev/log
     exec unshare --map-user=1000 --map-group=1000 "$1/usr/sbin/sshd" -D -f /dev/null -h "$PWD/host.key" -p 2222 -o PidFile=none"#;
 
-/// The stock jail `sshd`, with our action instead of fail2ban's own firewall rules.
-const FAIL2BAN: &str = r#"
-    cp -r "$1/etc/fail2ban" .; cp action.conf fail2ban/action.d/cybermesh.conf
-    printf '[sshd]\nbackend = polling\nlogpath = %s/auth.log\naction = cybermesh[file=%s/bans.json]\n' "$PWD" "$PWD" >fail2ban/jail.local
-    printf '[Definition]\ndbfile = None\n' >fail2ban/fail2ban.local
-    export PYTHONPATH="$1/usr/lib/python3/dist-packages"
-    exec python3 "$1/usr/bin/fail2ban-server" -f -c fail2ban -s fail2ban.socket -p fail2ban.pid --logtarget stdout start"#;
+/// The options of an sshd that takes only the fourth key. At this level, sshd also logs each key that it refuses.
+const KEYS_ONLY: &str = "-o AuthenticationMethods=publickey -o AuthorizedKeysFile=\"$PWD/key-4.pub\" \
+                         -o StrictModes=no -o LogLevel=VERBOSE";
 
 /// A watcher with the hub's parsers and scenario for sshd, and without a Local API of its own.
 const CROWDSEC: &str = r#"
@@ -194,10 +190,10 @@ impl Host {
         Ok(())
     }
 
-    async fn start_sshd(&mut self) -> Result<(), TestError> {
+    async fn start_sshd(&mut self, options: &str) -> Result<(), TestError> {
         self.start_script("rsyslog", RSYSLOG)?;
         self.until("rsyslog listens", |host| Ok(host.folder.join("syslog").exists())).await?;
-        self.start_script("sshd", SSHD)?;
+        self.start_script("sshd", &format!("{SSHD} {options}"))?;
         self.await_text("auth.log", "Server listening").await
     }
 
@@ -207,8 +203,23 @@ impl Host {
         // ssh runs the program in SSH_ASKPASS, which reads the variable.
         ssh.env("SSH_ASKPASS", Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/askpass.sh"));
         ssh.env("SSH_ASKPASS_REQUIRE", "force").env("PASSWORD", password);
-        let options = "-F none -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o NumberOfPasswordPrompts=1 \
-                       -o PreferredAuthentications=password -o ConnectTimeout=5 -o ServerAliveInterval=2";
+        ssh.args(["-o", "NumberOfPasswordPrompts=1", "-o", "PreferredAuthentications=password"]);
+        self.run_ssh(ssh, source, user)
+    }
+
+    /// Offers the first `count` keys in one connection, and returns whether the login succeeds.
+    fn offer_keys(&self, source: IpAddr, count: u8) -> Result<bool, TestError> {
+        let mut ssh = command_in(&self.tree, "ssh");
+        ssh.args(["-o", "BatchMode=yes", "-o", "IdentitiesOnly=yes"]);
+        for number in 1..=count {
+            ssh.arg("-i").arg(self.folder.join(format!("key-{number}")));
+        }
+        self.run_ssh(ssh, source, "alice")
+    }
+
+    fn run_ssh(&self, mut ssh: Command, source: IpAddr, user: &str) -> Result<bool, TestError> {
+        let options = "-F none -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null \
+                       -o ConnectTimeout=5 -o ServerAliveInterval=2";
         ssh.args(options.split(' ')).args([
             "-p",
             &SSH_PORT.to_string(),
@@ -260,7 +271,7 @@ pub async fn suricata(plan: &Plan) -> Result<Table, TestError> {
 /// The gateway reads sshd's log itself. The attacker first tries to get the neighbour blocked by its user names.
 pub async fn sshd(plan: &Plan) -> Result<Table, TestError> {
     run(plan, async |host| {
-        host.start_sshd().await?;
+        host.start_sshd("").await?;
         host.protect("--sshd auth.log", FOLLOWING).await?;
         // Together with the mistyped password, four lines that count against the neighbour would block it.
         for _ in 0..4 {
@@ -276,30 +287,21 @@ pub async fn sshd(plan: &Plan) -> Result<Table, TestError> {
     .await
 }
 
-/// fail2ban reads sshd's log, and reports its ban by the action file.
-pub async fn fail2ban(plan: &Plan) -> Result<Table, TestError> {
+/// sshd allows only keys. The neighbour logs in often, and offers three wrong keys before the right one each time.
+pub async fn sshd_keys(plan: &Plan) -> Result<Table, TestError> {
     run(plan, async |host| {
-        host.start_sshd().await?;
-        fs::write(
-            host.folder.join("action.conf"),
-            include_str!("../../../../../deploy/fail2ban-action.conf"),
-        )?;
-        host.start_script("fail2ban", FAIL2BAN)?;
-        host.until("the action has started", |host| Ok(host.folder.join("bans.json").exists())).await?;
-        host.protect("--fail2ban bans.json", FOLLOWING).await?;
-        // fail2ban takes any text as an ID, and runs the actions in order.
-        let mut client = command_in(&host.tree, "python3");
-        client.env("PYTHONPATH", host.tree.join("usr/lib/python3/dist-packages")).current_dir(&host.folder);
-        client
-            .arg(host.tree.join("usr/bin/fail2ban-client"))
-            .args("-c fail2ban -s fail2ban.socket set sshd banip".split(' '));
-        client.args([&format!(r#"1","ip":"{NEIGHBOUR}"#), "$(touch injected)", "'; touch injected; '"]);
-        ensure(client.output()?.stdout.trim_ascii() == b"3", || {
-            "fail2ban has not banned the hostile IDs".into()
-        })?;
-        let table = host.guess_passwords("fail2ban", "Banned by the jail sshd").await?;
-        let is_clean = host.read("bans.json").lines().count() == 1 && !host.folder.join("injected").exists();
-        ensure(is_clean, || "a hostile ID has reached the file or the shell".into())?;
+        host.start_sshd(KEYS_ONLY).await?;
+        host.protect("--sshd auth.log", FOLLOWING).await?;
+        for _ in 0..6 {
+            ensure(host.offer_keys(NEIGHBOUR, 4)?, || "the fourth key does not log in".into())?;
+        }
+        host.await_text("auth.log", &format!("Failed publickey for alice from {NEIGHBOUR}")).await?;
+        for _ in 0..5 {
+            ensure(!host.offer_keys(ATTACKER, 3)?, || "sshd accepts a wrong key".into())?;
+        }
+
+        let table = host.expect_block("ssh", "Failed SSH login as alice").await?;
+        ensure(host.offer_keys(NEIGHBOUR, 4)?, || "the neighbour cannot log in".into())?;
         Ok(table)
     })
     .await
@@ -308,7 +310,7 @@ pub async fn fail2ban(plan: &Plan) -> Result<Table, TestError> {
 /// CrowdSec reads sshd's log, and posts its alert to the gateway.
 pub async fn crowdsec(plan: &Plan) -> Result<Table, TestError> {
     run(plan, async |host| {
-        host.start_sshd().await?;
+        host.start_sshd("").await?;
         host.protect("--crowdsec 127.0.0.1:8080", "gateway_listening").await?;
         let log = host.read("gateway.log");
         let credentials = log.split(['=', '"', ' ']).find(|word| word.ends_with(".crowdsec.yaml"));

@@ -129,7 +129,7 @@ fn address(random: &mut Rng, is_ipv4: bool) -> IpAddr {
 
 fn rule(random: &mut Rng) -> Result<RuleRow, TestError> {
     let is_ipv4 = random.once_in(2);
-    // The chain refuses prefixes that are wider than /8 and /32.
+    // The widest prefixes are a /8 and a /32.
     let widest = if is_ipv4 { 24 } else { 96 };
     let host_bits = if random.once_in(8) { random.below(widest + 1) } else { random.below(6) };
     let net = Net::new(lists::net(&address(random, is_ipv4).to_string())?.bits, 128 - host_bits as u8);
@@ -157,6 +157,8 @@ fn rule(random: &mut Rng) -> Result<RuleRow, TestError> {
         by: None,
         height: Height::ZERO,
         cause: None,
+        list: None,
+        is_shareable: false,
     })
 }
 

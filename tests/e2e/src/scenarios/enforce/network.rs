@@ -209,6 +209,27 @@ impl Network {
         Ok(arrived)
     }
 
+    /// Links the inside machine directly with the nodes' bridge, and for IPv4 with the outside. The host's firewall then
+    /// no longer sees these packets.
+    pub(super) fn bypass_host(&self) -> Result<(), TestError> {
+        let (outside, inside) = (self.outside.0.id(), self.inside.0.id());
+        shell(&format!(
+            "ip link add name inside type veth peer name eth1 netns {inside}; ip link set inside master lan up
+             nsenter -n -t {inside} sh -ec 'ip address add 10.77.0.200/24 dev eth1; ip link set eth1 up
+                 ip link add name eth2 type veth peer name eth2 netns {outside}
+                 ip address add 10.80.0.1/24 dev eth2; ip link set eth2 up; ip route replace default via 10.80.0.2'
+             nsenter -n -t {outside} sh -ec 'ip address add 10.80.0.2/24 dev eth2; ip link set eth2 up
+                 ip route add 10.79.0.2 via 10.80.0.1'"
+        ))
+    }
+
+    /// Returns a command that runs its arguments on the inside machine.
+    pub(super) fn command_inside(&self) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["-n", "-t", &self.inside.0.id().to_string()]);
+        command
+    }
+
     /// Runs a program in the outside namespace, and waits for its end.
     pub(super) fn run_outside(&self, command: &mut Command) -> io::Result<Output> {
         self.outside.enter(|| command.output())

@@ -253,7 +253,7 @@ pub async fn self_defence(plan: &Plan) -> Result<Table, TestError> {
         site.enrol(&["--nftables", "--never-block", &format!("{}/30", v4(4))]).await?;
         let wide = ["10.77.0.0/24", "10.78.0.0/24", "fd78::/64", "198.18.0.0/24"];
         for prefix in wide {
-            site.rule(&format!("deny {prefix}")).await?;
+            site.rule(&format!("deny {prefix} --yes")).await?;
         }
         // Every probe needs the host's addresses and the gateways.
         await_all(site, false, &[v4(3), v4(8)]).await?;

@@ -65,7 +65,8 @@ pub(super) async fn run<T>(
     let key = |name, tenant| ProducerPlan { demand: Demand::Ed25519, ..ProducerPlan::detector(name, tenant) };
     let operator = ProducerPlan { demand: Demand::Ed25519, ..ProducerPlan::operator(TENANT) };
     let detector = key("detector", TENANT).in_groups(&["anomalies", "sshd", "suricata"]);
-    let keys = vec![operator, detector, key("neighbour", "globex")];
+    let mut keys = vec![operator, detector, key("neighbour", "globex")];
+    keys.extend(plan.keys.clone());
     let plan = Plan { producers: 0, keys, ..plan.clone() };
     let network = Network::new()?;
     let machines = if plan.brokers.is_none() { Some(Machines::new(&plan, 4)?) } else { None };
@@ -87,8 +88,9 @@ pub(super) fn request(action: RuleAction, subject: impl Display, scope: &str, tt
         RuleAction::Suspend => "Rule.Suspend.v1",
     };
     let action = if ttl_ms == 0 { u8::from(action).into() } else { 0 };
-    let (reason, pending) = ("test".into(), Vec::new());
-    let payload = RuleRequest { scope: scope.into(), priority: 500, ttl_ms, reason, action, pending };
+    let reason = "test".into();
+    let payload =
+        RuleRequest { scope: scope.into(), priority: 500, ttl_ms, reason, action, ..RuleRequest::default() };
     let value = subject.to_string();
     Event {
         r#type: event_type.into(),
@@ -234,7 +236,7 @@ impl Site<'_> {
         Ok(cause)
     }
 
-    fn key_file(&self, index: usize) -> Result<&Path, TestError> {
+    pub(super) fn key_file(&self, index: usize) -> Result<&Path, TestError> {
         Ok(self.cluster.local.producers.get(index).ok_or_else(|| violation("the genesis lacks a key"))?)
     }
 

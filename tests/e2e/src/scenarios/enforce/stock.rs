@@ -222,15 +222,28 @@ pub async fn unbound(plan: &Plan) -> Result<Table, TestError> {
             })
             .await?;
         }
+
+        site.rule("deny *.bad.example").await?;
+        site.rule("allow b.a.bad.example --priority 501").await?;
+        site.until("Unbound blocks all names below the wildcard but the allowed one", async |_| {
+            let blocked = [resolve("a.bad", 1)?, resolve("c.a.bad", 1)?, resolve("c.b.a.bad", 1)?];
+            let open = [resolve("bad", 1)?, resolve("b.a.bad", 1)?];
+            Ok(blocked == [Some(NO_SUCH_NAME); 3] && open == [Some(NO_ERROR); 2])
+        })
+        .await?;
         Ok(vec![("blocked and unblocked", subjects.join(", "))])
     })
     .await
 }
 
-/// Asks for a record of `LABEL.example`, and returns the code of the answer, if one comes.
-fn resolve(label: &str, record_type: u8) -> Result<Option<u8>, TestError> {
-    let header = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, label.len() as u8];
-    let query = [&header, label.as_bytes(), b"\x07example\0", &[0, record_type, 0, 1]].concat();
+/// Asks for a record of `NAME.example`, and returns the code of the answer, if one comes.
+fn resolve(name: &str, record_type: u8) -> Result<Option<u8>, TestError> {
+    let mut query = vec![0_u8, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.split('.').chain(["example", ""]) {
+        query.push(label.len() as u8);
+        query.extend(label.bytes());
+    }
+    query.extend([0, record_type, 0, 1]);
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
     socket.send_to(&query, "127.0.0.1:5353")?;

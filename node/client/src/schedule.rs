@@ -1,6 +1,7 @@
-//! Decides when the agent acknowledges. The logic is pure, and all times are in ms on the caller's monotonic clock.
+//! Decides when an agent acknowledges, and when a source reports. The logic is pure, and
+//! all times are in ms on the caller's monotonic clock.
 //!
-//! The agent acknowledges at once after a change, but at most once in `agent_ack_min_ms`, and otherwise once in
+//! The signer sends at once after a change, but at most once in `agent_ack_min_ms`, and otherwise once in
 //! `agent_ack_quiet_ms`. Both periods begin with the receipt, which is later than the block that the chain counts from.
 
 use cybermesh_model::parameters::Parameters;
@@ -13,21 +14,21 @@ const RETRY_MAX_MS: u64 = 60_000;
 
 /// The periods of acknowledgements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Periods {
+pub struct Periods {
     min_ms: u64,
     quiet_ms: u64,
 }
 
 impl Periods {
     /// Takes a node's unproven periods, within the bounds of the parameters.
-    pub(crate) fn new(min_ms: u64, quiet_ms: u64) -> Self {
+    pub fn new(min_ms: u64, quiet_ms: u64) -> Self {
         let min_ms = within_bounds("agent_ack_min_ms", min_ms);
         Self { min_ms, quiet_ms: within_bounds("agent_ack_quiet_ms", quiet_ms).max(min_ms) }
     }
 
     /// Returns the time that a node gets for a receipt: 2 to 10 s, so that other nodes get their turn before the agent
     /// is stale.
-    pub(crate) fn receipt_wait_ms(self) -> u64 {
+    pub fn receipt_wait_ms(self) -> u64 {
         (self.quiet_ms / 2).clamp(2000, 10_000)
     }
 }
@@ -46,19 +47,19 @@ fn within_bounds(parameter: &str, value: u64) -> u64 {
 
 /// The last acknowledgement, and the failures since then.
 #[derive(Default)]
-pub(crate) struct Schedule {
+pub struct Schedule<S = Enforcement> {
     /// The time of the last receipt, with the acknowledged statement.
-    last: Option<(u64, Enforcement)>,
+    last: Option<(u64, S)>,
     /// The time of the last failure, and the number of failures since the last receipt.
     failed: Option<(u64, u32)>,
 }
 
-impl Schedule {
-    /// Returns the time from which the agent should acknowledge `current`.
-    pub(crate) fn due_ms(&self, current: &Enforcement, periods: Periods) -> u64 {
+impl<S: Statement> Schedule<S> {
+    /// Returns the time from which the signer should send `current`.
+    pub fn due_ms(&self, current: &S, periods: Periods) -> u64 {
         let regular = match &self.last {
             None => 0,
-            Some((at_ms, last)) if says_the_same(last, current) => at_ms.saturating_add(periods.quiet_ms),
+            Some((at_ms, last)) if last.says_the_same(current) => at_ms.saturating_add(periods.quiet_ms),
             Some((at_ms, _)) => at_ms.saturating_add(periods.min_ms),
         };
         let Some((at_ms, failures)) = self.failed else { return regular };
@@ -68,20 +69,33 @@ impl Schedule {
     }
 
     /// Notes the receipt of an applied acknowledgement.
-    pub(crate) fn applied(&mut self, enforcement: Enforcement, now_ms: u64) {
-        *self = Self { last: Some((now_ms, enforcement)), failed: None };
+    pub fn applied(&mut self, statement: S, now_ms: u64) {
+        *self = Self { last: Some((now_ms, statement)), failed: None };
     }
 
     /// Notes an acknowledgement that was refused or got no receipt.
-    pub(crate) fn failed(&mut self, now_ms: u64) {
+    pub fn failed(&mut self, now_ms: u64) {
         let failures = self.failed.map_or(0, |(_, failures)| failures);
         self.failed = Some((now_ms, failures.saturating_add(1)));
     }
 }
 
-/// A newer proof of the same rules is no change.
-fn says_the_same(last: &Enforcement, current: &Enforcement) -> bool {
-    *last == Enforcement { height: last.height, ..current.clone() }
+/// The content of an acknowledgement or a report.
+pub trait Statement: PartialEq {
+    /// Returns whether `current` can wait for the end of the quiet period.
+    fn says_the_same(&self, current: &Self) -> bool {
+        self == current
+    }
+}
+
+/// A source states whether it is behind.
+impl Statement for bool {}
+
+impl Statement for Enforcement {
+    /// A newer proof of the same rules is no change.
+    fn says_the_same(&self, current: &Self) -> bool {
+        *self == Self { height: self.height, ..current.clone() }
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,157 @@
+//! Tells the chain and Prometheus that each source lives, and how far it is behind (ADR 0067).
+//!
+//! A report does not queue behind the source's events, so it also leaves while they wait for a quota. A source that
+//! hangs, or has lost its input, stops reporting, so that the chain makes it stale.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cybermesh_client::schedule::{Periods, Schedule};
+use cybermesh_client::{KeySigner, UnsignedEvent, send, sign_bundle};
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::RowName;
+use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::message::pb::event::v1::SourceReport;
+use cybermesh_proto::message::source_event;
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::Failure;
+use cybermesh_service::metrics::added;
+use cybermesh_service::process::{blocking, host_name};
+use cybermesh_service::time::now_ms;
+use prometheus::{GaugeVec, IntCounterVec, Opts, Registry};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::keys::Keys;
+use crate::settings::Settings;
+use crate::source::Reported;
+use crate::tally::Counts;
+
+/// The tallies are read every 100 ms, a tenth of the shortest quiet period.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Signs the reports of one source.
+pub(crate) struct Reporter<'a> {
+    settings: &'a Settings,
+    source: &'a Reported,
+    signer: &'a Arc<KeySigner>,
+    /// `HOST/SOURCE`.
+    name: String,
+}
+
+impl<'a> Reporter<'a> {
+    /// Returns a reporter for each source.
+    pub(crate) fn all(settings: &'a Settings, keys: &'a Keys) -> Result<Vec<Self>, Failure> {
+        let host = host_name().map_err(|what| Failure::usage(what, "mount /proc"))?;
+        let host =
+            host.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"._".contains(letter), "-");
+
+        let mut reporters = Vec::new();
+        for source in &settings.reported {
+            let name = format!("{host}/{}", source.name);
+            reporters.push(Self { settings, source, signer: &keys.of(&source.key)?.signer, name });
+        }
+        Ok(reporters)
+    }
+
+    /// Reports without end.
+    pub(crate) async fn run(&self) {
+        let started = Instant::now();
+        let mut parameters = Parameters::default();
+        let mut schedule = Schedule::<bool>::default();
+        let mut has_reported = false;
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let is_behind = self.source.tally.unread_age_ms() > parameters.max_age_ms;
+            let is_due =
+                schedule.due_ms(&is_behind, periods(&parameters)) <= started.elapsed().as_millis() as u64;
+            // A source that has never reached its input reports once to get its row, which must not begin as healthy.
+            let has_state = self.source.tally.is_reading(now_ms()) || (is_behind && !has_reported);
+            if !is_due || !has_state {
+                continue;
+            }
+
+            let reported = self.report(&mut parameters).await;
+            let uptime_ms = started.elapsed().as_millis() as u64;
+            has_reported |= reported.is_ok();
+            match reported {
+                Ok(is_behind) => schedule.applied(is_behind, uptime_ms),
+                Err(error) => {
+                    schedule.failed(uptime_ms);
+                    // After a restart, the report of the previous process still stands.
+                    if error.refusal_code() != Some(Code::AgentTooOften) {
+                        tracing::warn!(event = "gateway_unreported", source = self.name.as_str(), %error);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Updates the parameters, and gets one report applied. Returns whether it shows the source as behind.
+    async fn report(&self, parameters: &mut Parameters) -> Result<bool, Failure> {
+        let cluster = self.signer.cluster.beginning_at(None);
+        let row = cluster.client().await?.row(RowName::Parameters.key(), 0).await?;
+        if let Some(current) = row.read()? {
+            *parameters = current;
+        }
+
+        let Counts { read, filtered, refused, dropped, .. } = self.source.tally.counts();
+        let unread_age_ms = self.source.tally.unread_age_ms();
+        let chain = cluster.chain.0.as_bytes().to_vec();
+        let report = SourceReport { chain, read, filtered, refused, dropped, unread_age_ms, retired: false };
+        let Settings { network, tenant, .. } = self.settings;
+        let mut event = source_event(network, tenant, self.signer.kid(), &self.name, now_ms(), &report);
+        event.device_id.clone_from(&self.source.device_id);
+
+        let event = UnsignedEvent::new(event, self.signer.kid(), 0, 1).map_err(unapplied)?;
+        let signer = Arc::clone(self.signer);
+        let bundle = blocking(move || sign_bundle(&signer.keys, [event.bytes])).await??;
+        let item = ItemKind::Event.item(bundle);
+        let item = item.ok_or_else(|| unapplied(Refusal::new(Code::WireTooLarge, "it exceeds an item")))?;
+
+        let within = Duration::from_millis(periods(parameters).receipt_wait_ms());
+        let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &item, within).await?;
+        match sent.proven.verified.outcome {
+            Code::AgentApplied => Ok(unread_age_ms > parameters.max_age_ms),
+            code => Err(unapplied(Refusal::new(code, "a block has refused it"))),
+        }
+    }
+}
+
+fn periods(parameters: &Parameters) -> Periods {
+    Periods::new(parameters.agent_ack_min_ms, parameters.agent_ack_quiet_ms)
+}
+
+fn unapplied(refusal: Refusal) -> Failure {
+    Failure::refused("the source's report is not applied", refusal)
+}
+
+/// Registers the metrics of the sources, and returns the task that updates them.
+pub(crate) fn update_metrics(
+    sources: Vec<Reported>,
+    registry: &Registry,
+) -> prometheus::Result<impl Future<Output = ()> + use<>> {
+    let records =
+        Opts::new("cybermesh_gateway_records_total", "Records read, filtered, refused and dropped.");
+    let records = added(registry, IntCounterVec::new(records, &["source", "kind"])?)?;
+    let age = Opts::new("cybermesh_gateway_unread_age_seconds", "The age of the oldest unread record.");
+    let age = added(registry, GaugeVec::new(age, &["source"])?)?;
+
+    Ok(async move {
+        let mut ticks = interval(TICK);
+        loop {
+            ticks.tick().await;
+            for Reported { tally, .. } in &sources {
+                let Counts { read, filtered, refused, dropped, .. } = tally.counts();
+                let counts =
+                    [("read", read), ("filtered", filtered), ("refused", refused), ("dropped", dropped)];
+                for (kind, count) in counts {
+                    let counter = records.with_label_values(&[tally.source.as_str(), kind]);
+                    counter.inc_by(count.saturating_sub(counter.get()));
+                }
+                age.with_label_values(&[&tally.source]).set(tally.unread_age_ms() as f64 / 1000.0);
+            }
+        }
+    })
+}

@@ -1,0 +1,201 @@
+//! Syncs lists, and shows how the other `rule` commands treat entries, offers and risky subjects.
+
+use serde_json::{Value, json};
+
+use super::Dev;
+use super::agents::column;
+
+impl Dev {
+    /// Runs `rule sync` for a file that has each word of `entries` on a line.
+    #[track_caller]
+    fn sync(&self, exit: i32, arguments: &str, entries: &str) -> Value {
+        std::fs::write(self.path("list.txt"), entries.replace(' ', "\n")).unwrap();
+        self.exits(exit, &format!("rule sync {arguments} list.txt"))
+    }
+
+    /// Returns the sorted subjects of a list.
+    fn entries_of(&self, list: &str) -> String {
+        let answer = self.line("rule list");
+        let own = answer["rules"].as_array().unwrap().iter().filter(|rule| rule["list"] == list);
+        let mut values = Vec::from_iter(own.map(|rule| rule["value"].as_str().unwrap()));
+        values.sort_unstable();
+        values.join(" ")
+    }
+
+    fn set_parameter(&self, name: &str, value: u64) {
+        self.govern(&["gov", "propose", "change-parameters", &format!("{name}={value}")]);
+        self.until_line("state show parameters", |shown| shown["numbers"][name] == value);
+    }
+}
+
+fn counts(answer: &Value) -> [u64; 4] {
+    ["remove", "add", "renew", "unchanged"].map(|name| answer[name].as_u64().unwrap())
+}
+
+#[test]
+fn lists_follow_their_files() {
+    let dev = Dev::start_with(&["--bus", "none"]);
+    dev.register("feed", "producer", "--owner feed --type Rule.DenyList.v1");
+    dev.administer("authz role create lists --permissions chain,rules,submit");
+    dev.administer("auth register feed --role lists --tenant acme");
+
+    sync_sends_only_differences_and_renewals(&dev);
+    assert_eq!(dev.get("/v1/top/blocks?step_ms=3600000")["groups"], json!([]), "an entry is no new block");
+    doubtful_file_changes_nothing(&dev);
+    wide_entries_are_skipped_and_the_rest_is_synced(&dev);
+    large_total_is_confirmed_once(&dev);
+    other_commands_name_the_list_and_leave_it_alone(&dev);
+    key_of_a_feed_changes_only_deny_lists_of_its_tenant(&dev);
+    pending_entry_is_sent_once_and_can_be_removed(&dev);
+    full_list_takes_only_replacements(&dev);
+}
+
+fn sync_sends_only_differences_and_renewals(dev: &Dev) {
+    let file = "192.0.2.1 192.0.2.2 10.0.0.0/8 nonsense";
+    assert_eq!(column(&dev.sync(0, "a --dry-run", file), "changes", "subject"), ["192.0.2.1", "192.0.2.2"]);
+    let first = dev.sync(0, "a", file);
+    assert_eq!(counts(&first), [0, 2, 0, 0]);
+    assert_eq!(first["never_blocked"], json!(["10.0.0.0/8"]));
+    assert_eq!(first["bad_lines"], json!(["line 4 `nonsense`"]));
+
+    assert_eq!(counts(&dev.sync(0, "a --for 13d", file)), [0, 0, 0, 2]);
+    assert_eq!(counts(&dev.sync(0, "a --for 15d", file)), [0, 0, 2, 0]);
+    assert_eq!(counts(&dev.sync(0, "b", "192.0.2.2")), [0, 1, 0, 0]);
+    assert_eq!(counts(&dev.sync(0, "b --scope acme/edge", "192.0.2.3")), [0, 1, 0, 0]);
+    assert_eq!(counts(&dev.sync(0, "a", "192.0.2.1 *.bad.example")), [1, 1, 0, 1]);
+    assert_eq!(dev.entries_of("b"), "192.0.2.2 192.0.2.3");
+    dev.until_line("rule history 192.0.2.2", |story| {
+        story.to_string().contains("list a: its list no longer")
+    });
+}
+
+fn doubtful_file_changes_nothing(dev: &Dev) {
+    for (arguments, file, reason) in [
+        ("a", "#nothing", "would be empty"),
+        ("a", "<html> 192.0.2.1", "web page"),
+        ("a", "192.0.2.9", "lose 2 of its 2"),
+        ("a", "192.0.2.9 44.0.0.0/11", "lose 2 of its 2"),
+        ("a --allow", "192.0.2.1", "from deny to allow"),
+        ("a --scope *", "192.0.2.1", "cannot bind all tenants"),
+    ] {
+        let answer = dev.sync(2, arguments, file);
+        assert!(answer.to_string().contains(reason), "{answer}");
+    }
+    assert_eq!(dev.entries_of("a"), "*.bad.example 192.0.2.1");
+
+    dev.sync(0, "wide --yes", "44.0.0.0/11");
+    dev.sync(0, "wide", "44.0.0.0/11 45.0.0.0/12 3fff::/28");
+    assert_eq!(counts(&dev.sync(0, "wide --allow --yes", "45.0.0.0/12")), [3, 1, 0, 0]);
+    dev.exits(0, "rule sync wide /dev/null --yes");
+    assert_eq!(dev.entries_of("wide"), "");
+}
+
+fn wide_entries_are_skipped_and_the_rest_is_synced(dev: &Dev) {
+    dev.sync(0, "wide", "192.0.2.1");
+    let answer = dev.sync(2, "wide --for 15d", "192.0.2.1 192.0.2.2 3fff::/27 44.0.0.0/11");
+    assert_eq!(answer["skipped_as_too_wide"].as_array().unwrap().len(), 2, "{answer}");
+    assert_eq!(counts(&answer), [0, 1, 1, 0]);
+    assert_eq!(dev.entries_of("wide"), "192.0.2.1 192.0.2.2");
+    dev.sync(0, "wide --yes", "");
+}
+
+fn large_total_is_confirmed_once(dev: &Dev) {
+    let ipv4 = |count: u32| {
+        String::from_iter((0..count).map(|nth| format!("{}.{}.0.0/12 ", 44 + nth / 16, nth % 16 * 16)))
+    };
+    let ipv6 = String::from_iter((0..257).map(|nth| format!("2a00:{nth:x}0::/28 ")));
+    assert!(dev.sync(2, "total --allow", &ipv6)["because"].to_string().contains("/20"));
+    for (exit, options, count) in
+        [(0, "", 64), (2, "", 65), (0, "--yes", 65), (0, "", 66), (2, "", 129), (0, "--yes", 0)]
+    {
+        dev.sync(exit, &format!("total {options}"), &ipv4(count));
+    }
+}
+
+fn other_commands_name_the_list_and_leave_it_alone(dev: &Dev) {
+    dev.says("rule explain www.bad.example", "made_by", "list a");
+    dev.expect("rule lift 192.0.2.1 --reason ours", "do", "list a");
+    dev.act("rule deny 192.0.2.1 --reason test", "rule created");
+    let lifted = dev.act("rule lift 192.0.2.1 --reason ours", "rule lifted");
+    assert!(lifted["advice"].to_string().contains("rule allow"), "{lifted}");
+
+    dev.sync(0, "cdn --allow", "192.0.2.0/24");
+    dev.says("rule explain 192.0.2.1", "result", "is allowed");
+    dev.act("rule deny 192.0.2.1 --priority 0 --reason test", "rule created: deny");
+    dev.says("rule explain 192.0.2.1", "result", "is blocked");
+}
+
+fn key_of_a_feed_changes_only_deny_lists_of_its_tenant(dev: &Dev) {
+    let feed = "--key feed.key --token-file feed/client.token";
+    let file = String::from_iter((1..=600).map(|number| format!("host-{number}.example ")));
+    assert_eq!(counts(&dev.sync(0, &format!("large {feed}"), &file)), [0, 600, 0, 0]);
+    assert_eq!(dev.entries_of("large").split(' ').count(), 600);
+    dev.sync(0, &format!("large --yes {feed}"), "");
+
+    let foreign = dev.sync(1, "c --key feed.key --scope globex", "192.0.2.1");
+    assert!(foreign.to_string().contains("lacks 1 change; one ended with rule.scope"), "{foreign}");
+    dev.expect(&format!("rule sync c list.txt --allow {feed}"), "code", "authz.deny.type");
+}
+
+fn pending_entry_is_sent_once_and_can_be_removed(dev: &Dev) {
+    dev.set_parameter("approvals", 2);
+    let feed = "c --key feed.key";
+    let file = "44.0.0.0/15 45.0.0.0/15";
+    assert_eq!(dev.sync(0, feed, file)["needs_approval"].as_array().unwrap().len(), 2);
+    assert_eq!(counts(&dev.sync(0, feed, file)), [0, 0, 0, 2]);
+    dev.act("rule approve 44.0.0.0/15", "approved");
+    assert!(dev.sync(0, feed, "44.0.0.0/15")["needs_approval"].is_null());
+    assert_eq!(dev.entries_of("c"), "44.0.0.0/15");
+}
+
+fn full_list_takes_only_replacements(dev: &Dev) {
+    dev.set_parameter("rules_max", 8);
+    dev.sync(0, "cdn --allow", "192.0.2.0/24 a.example");
+    let refused = dev.sync(2, "cdn --allow", "192.0.2.0/24 b.example c.example");
+    assert!(refused.to_string().contains("room for 1 of its 2 new entries"), "{refused}");
+    assert_eq!(counts(&dev.sync(0, "cdn --allow", "192.0.2.0/24 b.example")), [1, 1, 0, 1]);
+}
+
+const SHARING: &str = r#"policy:
+  name: sharing
+  version: 1.0.0
+  tenant: acme
+  share_with: [globex]
+  rules:
+    - {name: ask, condition: event.labels.service == "crm", action: propose, for: 1h}
+"#;
+
+#[test]
+fn operator_learns_what_a_deny_reaches_and_can_take_it_back() {
+    let dev = Dev::start_with(&["--bus", "none"]);
+    std::fs::write(dev.path("sharing.yaml"), SHARING).unwrap();
+    dev.administer("policy add sharing.yaml");
+
+    spared_or_wide_subject_needs_yes(&dev);
+    address_finds_the_rules_of_its_64(&dev);
+    lift_withdraws_the_offer_of_an_expired_rule(&dev);
+}
+
+fn spared_or_wide_subject_needs_yes(dev: &Dev) {
+    dev.expect("rule deny 10.0.0.5 --reason test", "error", "never_block");
+    dev.expect("rule quarantine 198.18.0.0/15 --reason test", "error", "wider than /16");
+    dev.act("rule deny 10.0.0.0/8 --reason test --yes", "rule created");
+    dev.act("rule allow 10.0.0.0/8 --reason test", "rule created");
+    dev.act("rule deny *.bad.example --reason test", "deny host *.bad.example");
+}
+
+fn address_finds_the_rules_of_its_64(dev: &Dev) {
+    dev.send_finding(1, "2001:db8:7::/64", "crm");
+    dev.says("rule explain 2001:db8:7::9", "because", "its rule is pending");
+    dev.act("rule approve 2001:db8:7::9", "approved: deny cidr 2001:db8:7::/64");
+    dev.act("rule lift 2001:db8:7::9 --reason ours", "lifted: deny cidr 2001:db8:7::/64");
+    dev.says("rule explain 2001:db8:7::9", "result", "is not blocked");
+}
+
+fn lift_withdraws_the_offer_of_an_expired_rule(dev: &Dev) {
+    assert!(dev.act("rule deny 192.0.2.1 --tlp amber --reason test", "created")["offered_to"].is_null());
+    assert_eq!(dev.act("rule deny 192.0.2.2 --ttl 1s --reason test", "created")["offered_to"], "globex");
+    dev.until_line("rule list", |list| !column(list, "rules", "value").contains(&"192.0.2.2"));
+    dev.act("rule lift 192.0.2.2 --reason ours", "rule lifted");
+    dev.expect("rule lift 192.0.2.2 --reason ours", "error", "has no rule");
+}

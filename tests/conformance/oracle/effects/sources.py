@@ -1,0 +1,73 @@
+"""The reports of sources (section "Agents")."""
+
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+from cybermesh.access import is_short_name
+from cybermesh.agents import REQUEST, envelope_rules
+from cybermesh.limits import AGENT_EVENT_BYTES_MAX, NUMBER_MAX
+from cybermesh.messages import decode_strict
+from cybermesh.protobuf import BOOL, BYTES, UINT64, Field, Message
+from cybermesh.refusal import Refusal
+
+from .silence import ABSENT
+
+SOURCES_MAX, PATH_BYTES_MAX, REPORT_BYTES_MAX = 256, 192, 1_024
+NUMBERS = "read", "filtered", "refused", "dropped", "unread_age_ms"
+SOURCE_REPORT = Message(
+    "SourceReport",
+    Field(1, "chain", BYTES),
+    *(Field(number, name, UINT64) for number, name in enumerate(NUMBERS, 2)),
+    Field(7, "retired", BOOL),
+)
+
+
+@dataclass
+class Source:
+    """A source with its newest report. `owner` is the tenant and the name of the key's owner."""
+
+    path: str
+    owner: tuple
+    name: str
+    reachability: str = ABSENT
+    deadline_ms: int = 0
+    queued_ms: int | None = None
+    last: SimpleNamespace | None = None
+
+
+def apply_report(state, key, event, now: int) -> str:
+    """Applies the report of a registered producer, and returns its outcome."""
+    silence, owner = state.fleet.silence, (key.tenant, key.owner)
+    path, report = f"{key.tenant}/{key.owner}@{event.entity_value}", _read(event)
+    if report is None or report.chain != state.chain or len(path) > PATH_BYTES_MAX:
+        return REQUEST
+    source = silence.sources.get(path) or Source(path, owner, event.entity_value)
+    refused = silence.untimely(source.last, event.created_at_ms, now)
+    if refused and not (report.retired and refused == "agent.too_often"):
+        return refused
+    if report.retired and source.reachability == ABSENT:
+        return "source.unknown"
+    if not source.last and sum(other.owner == owner for other in silence.sources.values()) >= SOURCES_MAX:
+        return "source.too_many"
+
+    *counts, age_ms = (getattr(report, name) for name in NUMBERS)
+    facts = counts, age_ms, age_ms > state.parameters["max_age_ms"]
+    source.last = SimpleNamespace(kid=key.kid, signed_ms=event.created_at_ms, at_ms=now, facts=facts)
+    silence.sources[path] = source
+    silence.owners.add(owner)
+    (silence.retire if report.retired else silence.hear)(source)
+    return "agent.applied"
+
+
+def _read(event):
+    try:
+        report = decode_strict(SOURCE_REPORT, event.payload, AGENT_EVENT_BYTES_MAX, REQUEST, REQUEST)
+    except Refusal:
+        return None
+    envelope = SimpleNamespace(**vars(event), encryption=event.encrypted or None, custody=[])
+    host, _, name = event.entity_value.partition("/")
+    rules = [event.entity_kind == "source", is_short_name(host), is_short_name(name)]
+    rules += [event.bare_size <= REPORT_BYTES_MAX]
+    rules += [holds for _, holds in envelope_rules(envelope)]
+    rules += [getattr(report, number) <= NUMBER_MAX for number in NUMBERS]
+    return report if all(rules) else None
