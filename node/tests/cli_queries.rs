@@ -339,7 +339,8 @@ async fn list_is_not_compared_with_an_old_state() {
     let here = folder.path();
     write_key_file(&here.join("det-1.key"), &detector_keys(), "four words at least").unwrap();
     cybermesh_service::files::create_private(&here.join("words"), b"four words at least").unwrap();
-    let line = "rule sync feed /dev/null --yes --key det-1.key --passphrase-file words";
+    std::fs::write(here.join("feed.txt"), "203.0.113.7").unwrap();
+    let line = "rule sync feed feed.txt --dry-run --key det-1.key --passphrase-file words";
     let line = Vec::from_iter(line.split(' '));
 
     node.decide(Vec::new());

@@ -89,7 +89,7 @@ pub(super) fn run(arguments: &Lift) -> Result<Answer, Failure> {
 fn list_advice(rule: &RuleRow) -> Option<String> {
     let opposite = if rule.action.blocks() { "allow" } else { "deny" };
     Some(format!(
-        "list {} has {}, and a lift changes no list; use `cybermesh rule {opposite}`, or sync a file without that entry",
+        "list {} has {}, and a lift changes no list; use `cybermesh rule {opposite}` with a long --ttl, or sync a file without that entry",
         rule.list.as_ref()?,
         rule.subject.value
     ))

@@ -10,7 +10,7 @@ use cybermesh_answers::{ms, pb};
 use cybermesh_client::{Backoff, Client, Cluster, ProvenItem, next_seq};
 use cybermesh_keys::Signer as _;
 use cybermesh_model::policy::DAY_MS;
-use cybermesh_model::rows::{Marks, Offer, ProducerId, RuleAction, Stream, keys};
+use cybermesh_model::rows::{KeyRow, Marks, Offer, ProducerId, RuleAction, Space, Stream, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::Bundle;
@@ -196,6 +196,16 @@ impl OperatorSession {
 
     /// Sends the last report of a source of the key's owner.
     pub(super) async fn retire(mut self, source: &str) -> Result<Answer, Failure> {
+        // A node may only be behind, so the client would repeat a refused report until its time is over.
+        let own = keys::by_kid(Space::Keys, &self.producer.keys.key_list().kid());
+        if let Some(KeyRow { tenant, subject: owner, .. }) = self.client.row(own, 0).await?.read()?
+            && let Ok(row) = self.client.row(keys::source(tenant.as_str(), owner.as_str(), source), 0).await
+            && row.proof.value.is_none()
+        {
+            let remedy = "pass the gateway's key with --key; `cybermesh producer list` names the producer of each source";
+            return Err(Failure::not_found(format!("{owner} has no source {source}")).with_remedy(remedy));
+        }
+
         let chain = self.cluster.chain.0.as_bytes().to_vec();
         let last = SourceReport { chain, retired: true, ..SourceReport::default() };
         let Producer { network, tenant, keys, .. } = &self.producer;

@@ -73,6 +73,7 @@ fn doubtful_file_changes_nothing(dev: &Dev) {
     for (arguments, file, reason) in [
         ("a", "#nothing", "would be empty"),
         ("a", "<html> 192.0.2.1", "web page"),
+        ("a --yes", r#"{"cidr":"192.0.2.0/24"}"#, "unknown format"),
         ("a", "192.0.2.9", "lose 2 of its 2"),
         ("a", "192.0.2.9 44.0.0.0/11", "lose 2 of its 2"),
         ("a --allow", "192.0.2.1", "from deny to allow"),
@@ -88,6 +89,7 @@ fn doubtful_file_changes_nothing(dev: &Dev) {
     assert_eq!(counts(&dev.sync(0, "wide --allow --yes", "45.0.0.0/12")), [3, 1, 0, 0]);
     dev.exits(0, "rule sync wide /dev/null --yes");
     assert_eq!(dev.entries_of("wide"), "");
+    dev.expect("rule sync wide /dev/null --yes", "error", "has no entries");
 }
 
 fn wide_entries_are_skipped_and_the_rest_is_synced(dev: &Dev) {

@@ -47,7 +47,7 @@ fn each_source_shows_its_state_until_it_is_forgotten() {
     until_all(&dev, &[("sources_silent", 1.0), (r#"sources{state="behind"}"#, 1.0)], f64::eq);
 
     let by_another_owner = dev.line("producer forget web/zeek");
-    assert!(by_another_owner.to_string().contains("source.unknown"), "{by_another_owner}");
+    assert!(by_another_owner.to_string().contains("operator has no source web/zeek"), "{by_another_owner}");
     dev.exits(0, &format!("producer forget web/zeek --key {KEY}"));
     until_sources(&dev, &all[..2]);
     until_all(&dev, &[("sources_silent", 0.0)], f64::eq);

@@ -87,9 +87,10 @@ export const tests = {
     await runCopied(cluster, tab, 'rule lift --action');
     await tab.visitUntil(route, /is not blocked/);
     assert.deepEqual(await cells(cardOf(tab, 'History'), 'Change'), ['lifted', 'made', 'approved', 'proposed']);
-    assert.equal(await tab.page.locator('.band.past').count(), 1);
-    // The lift has cleared the score, so only a new finding can be refuted.
+    // The lift has cleared the score, so only a new finding has a chart, and can be refuted.
     const { id } = await cluster.send({ entity_kind: 'process', entity_value: HOSTILE });
+    await tab.visitUntil(route, /The score is/);
+    assert.equal(await tab.page.locator('.band.past').count(), 1);
     await tab.visit(`/event/${id}`);
     await runCopied(cluster, tab, 'false-positive');
     await tab.visitUntil(`/event/${id}`, /This event does not count in the score of 0 %/);

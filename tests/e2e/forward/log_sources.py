@@ -166,8 +166,8 @@ def gateway_journal_secrets(setup: Setup) -> str:
         labels = {{ user = "${{record.user}}" }}"""
     with _journald(setup, folder) as journald, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         journald.until("the journal's socket", address.exists)
-        # The first entry is too long, and becomes a dead letter.
-        for padding in ("x" * 140_000, ""):
+        # The first entry becomes a dead letter: a binary field is a list of numbers, which the gateway cannot shorten.
+        for padding in ("\nPADDING=" + "\x01" * 70_000, ""):
             sender.sendto(f"SYSLOG_IDENTIFIER=detector\nMESSAGE={name} from 11.7.0.2 {marker}{padding}\n".encode(), str(address))
         with new_gateway(setup, "gateway-1", "-secret-journal", 4, f'[persons]\nstore = "{store}"', source=source, kind=kind) as gateway:
             gateway.wait_for_log("gateway_not_ready")

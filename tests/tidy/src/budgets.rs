@@ -20,7 +20,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("ingest/gateway", 5_952),
     ("ingest/mapping", 960),
     ("mempool", 3_247),
-    ("node", 15_634),
+    ("node", 15_653),
     ("node/agent", 4_118),
     ("node/client", 3_842),
     ("node/engine", 4_021),

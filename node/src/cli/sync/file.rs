@@ -26,7 +26,7 @@ pub(super) fn parse(text: &str) -> ListFile {
     let mut unnamed = 0_usize;
     for (index, line) in text.lines().enumerate() {
         // Each of several joined files may begin with a byte order mark.
-        let line = line.trim_start_matches('\u{feff}').trim();
+        let line = &line.trim_start_matches('\u{feff}').trim().replace('\t', " ");
         file.is_web_page |= line.starts_with('<');
         match parse_line(line) {
             Some(subjects) => file.subjects.extend(subjects),
@@ -83,6 +83,7 @@ mod tests {
     #[test]
     fn flood_of_bad_lines_is_only_counted() {
         assert_eq!(parse(&"x\n".repeat(1000)).bad_lines[4..], ["line 5 `x`", "and 995 more"]);
+        assert_eq!(parse("x\ty").bad_lines, ["line 1 `x y`"]);
     }
 
     #[test]

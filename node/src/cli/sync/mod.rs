@@ -95,6 +95,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<Answer, Failure> {
         return Err(Failure::usage("a list cannot bind all tenants", "sync it once for each tenant"));
     }
     let file = file::parse(&String::from_utf8_lossy(&files::read(&arguments.file, FILE_BYTES_MAX)?));
+    // Such a file has another format, and `--yes` would delete the list.
+    if file.subjects.is_empty()
+        && let Some(first) = file.bad_lines.first()
+    {
+        let what = format!("{} is a web page or has an unknown format: {first}", arguments.file.display());
+        return Err(Failure::usage(what, "use a plain list, with one address, prefix or name on each line"));
+    }
     block_on(sync(arguments, file))
 }
 
@@ -130,6 +137,12 @@ async fn sync(arguments: &Arguments, file: ListFile) -> Result<Answer, Failure> 
     }
     if is_refused {
         return Ok(answer.with_headline(format!("{name} was not changed")));
+    }
+
+    if goal.file.subjects.is_empty() && found.plan.commands() == 0 && found.pending.is_empty() {
+        return Err(
+            Failure::not_found(format!("{name} has no entries")).with_remedy("check the name and --scope")
+        );
     }
 
     let commands = plural(found.plan.commands(), "command");
