@@ -2,11 +2,13 @@
 
 use cybermesh_effects::items::with_rule_request;
 use cybermesh_effects::system_items::{register, revoke_stolen};
+use cybermesh_executor::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{Held, Mode, Offer, Origin, RuleAction, RuleRow};
 use cybermesh_proto::Code;
-use cybermesh_proto::message::pb::control::v1::{RuleEnding, RuleRecord};
+use cybermesh_proto::message::pb::control::v1::{Leaf, RuleEnding, RuleRecord};
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Tlp};
+use prost::Message as _;
 
 use crate::budgets::ipv4;
 use crate::lists::entry;
@@ -335,12 +337,13 @@ fn lists_names_paths_and_overridden_blocks_make_no_offer() {
 }
 
 #[test]
-fn partition_of_a_shared_rule_does_not_depend_on_its_subject() {
+fn key_that_chooses_the_partition_of_a_shared_rule_has_no_subject() {
     let mut site = consortium(&clause(ANY));
-    attack(&mut site, &["det"], &Vec::from_iter(ipv4(0..20)));
-    let records = site.last.outbound.iter().filter(|row| row.topic == Topic::Policy as u16);
-    let partitions = Vec::from_iter(records.map(|row| row.partition));
-    assert_eq!(partitions, [partitions[0]; 20]);
+    attack(&mut site, &["det"], &[EVE]);
+
+    let record = site.last.outbound.iter().find(|row| row.topic == Topic::Policy as u16).unwrap();
+    let OutboundBody::Inline(leaf) = &record.body else { panic!("a rule's record has its own leaf") };
+    assert_eq!(&Leaf::decode(&leaf[..]).unwrap().key[..], b"initech\0");
 }
 
 #[test]
