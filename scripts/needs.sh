@@ -10,6 +10,7 @@ packages_of() {
         install) lacking patchelf ;;
         python) have python3 && python3 -c 'import ensurepip, venv' 2>/dev/null || echo python3-venv ;;
         age) lacking age ;;
+        witnesses) lacking ssh-agent:openssh-client ;;
         softhsm) lacking softhsm2-util:softhsm2 ;;
         java | kafka | keycloak) lacking mvn:maven openssl ;;
         network) lacking ip:iproute2 nft:nftables ;;
@@ -53,6 +54,10 @@ provide() {
             else
                 logged go mod download -C deploy/kits/go || echo "$no_download"
             fi ;;
+        witnesses)
+            # litewitness needs a newer Go than the kit, and Go fetches that version as a module.
+            logged env GOTOOLCHAIN=auto GOBIN="$CYBERMESH_CACHE/tools/bin" go install -C tests/e2e/witnesses -buildvcs=false . tool ||
+                echo "put Go on the PATH; if it is there, $no_download" ;;
         kafka) logged scripts/kafka.sh fetch || echo "$no_download" ;;
         keycloak) [ -f "$KEYCLOAK" ] || logged fetch_keycloak || echo "$no_download" ;;
         prometheus | enforcers | detectors)

@@ -11,6 +11,7 @@ COMPOSE='::node documents::pages::compose_'
 declare -A NEEDS=(
     [python]="$TAG(conformance|kit|kafka|forward|console|api|deploy)::|^cybermesh(-forward)? .*ocsf| audit::queries_and_exports|$COMPOSE"
     [go]="${TAG}go::"
+    [witnesses]="${TAG}witnesses::"
     [age]="::node dev::backups::|${TAG}install"
     [softhsm]="${TAG}softhsm::|::node (dev::)?tokens::"
     [wasm]="$TAG(console|deploy)::|::node access::console::"

@@ -15,6 +15,7 @@ use cybermesh_proto::consensus::{
 };
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::peer::{Kind, RELAY_HEADER_BYTES};
+use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::wire::{Checked, Decoded, Received, Verified, Wire, encode_canonical};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, TimeUs, ValidatorIndex, View};
 
@@ -180,6 +181,7 @@ impl Decoder<'_> {
         let Some(committee) = self.committees.get(epoch) else {
             return Ok(self.without_keys(epoch));
         };
+        check_not_too_new(committee.protocol)?;
         decoded.verify(&committee, self.check).map(inbound)
     }
 
@@ -202,6 +204,7 @@ impl Decoder<'_> {
         let Some(committee) = self.committees.get(first.header.epoch) else {
             return Ok(self.without_keys(first.header.epoch));
         };
+        check_not_too_new(committee.protocol)?;
         let verify = |block: &Block| Decoded::from_local(block)?.verify(&committee, self.check);
         let blocks = blocks.iter().map(verify).collect::<Result<Vec<_>, _>>()?;
         Ok(Inbound::Message(Message::BlocksResponse(blocks)))

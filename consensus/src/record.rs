@@ -88,7 +88,7 @@ pub struct SafetyRecord {
 
 impl SafetyRecord {
     /// The format this code writes and reads.
-    pub const VERSION: u16 = 3;
+    pub const VERSION: u16 = 1;
 
     /// The record of a node that has signed nothing in this epoch.
     #[must_use]

@@ -218,6 +218,6 @@ fn kind(evidence: &Evidence) -> u8 {
         Evidence::Proposals(_) => 1,
         Evidence::Votes(_) => 2,
         Evidence::Timeouts(_) => 3,
-        Evidence::Batches(_) => 5,
+        Evidence::Batches(_) => 4,
     }
 }

@@ -10,10 +10,6 @@ use cybermesh_proto::{Code, Digest, Kid};
 
 use crate::context::{BlockContext, EventContext, ItemResult};
 
-/// A command expires after an hour at the latest, so that a higher `max_age_ms` revives none whose marker is gone.
-pub(crate) const AGE_MS_MAX: u64 = 60 * 60_000;
-/// A marker outlasts every earlier command, even one that is dated ahead by the greatest `ahead_ms`.
-const MARKER_MS: u64 = 121 * 60_000;
 /// Commands have no quota, so the markers of a key are limited. The number suffices to replace all rules of a tenant.
 const MARKERS_MAX: u64 = 250_000;
 
@@ -37,7 +33,7 @@ pub(crate) fn in_order(
 
     let code = command(ctx)?;
     if code.is_applied() || code == Code::RuleUnknown {
-        let expires_ms = ctx.now_ms.saturating_add(MARKER_MS);
+        let expires_ms = ctx.now_ms.saturating_add(ctx.protocol.marker_ms);
         ctx.move_due(&key, before.map(|marker| marker.expires_ms), Some(expires_ms))?;
         ctx.state.put(key, Marker { seq: event.seq, expires_ms })?;
         ctx.state.update(&input.producer.conduct_key, |conduct: &mut Conduct| conduct.markers = markers)?;

@@ -19,7 +19,7 @@ use crate::decoded::DecodedEvent;
 use crate::request::{self, Request};
 use crate::verdict::Verdict;
 use crate::window::{self, SeqClaim};
-use crate::{agent, command, policy_effect, verdict};
+use crate::{agent, policy_effect, verdict};
 
 /// The kind of effect that an event type has.
 enum EventKind {
@@ -99,7 +99,7 @@ pub(crate) fn apply(
         SeqClaim::Used if !planted(Fault::SeqUsedAgain) => return Ok(Code::EventSeqUsed),
         SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
         SeqClaim::Granted | SeqClaim::Used => {}
-        SeqClaim::BeyondWindow => return Ok(Code::EventBeyondSpan),
+        SeqClaim::WindowFull => return Ok(Code::EventWindowFull),
         SeqClaim::TooManyStreams => return Ok(Code::EventTooManyStreams),
     }
     let producer = &sender.producer;
@@ -163,7 +163,7 @@ pub(crate) fn apply_effect(
             Some(message) => return Ok((Code::PolicyDenied, Some(message))),
             None => Code::EventApplied,
         },
-        _ if age_ms > ctx.parameters.max_age_ms.min(command::AGE_MS_MAX) => Code::CommandExpired,
+        _ if age_ms > ctx.parameters.max_age_ms.min(ctx.protocol.command_age_ms_max) => Code::CommandExpired,
         EventKind::Verdict(verdict) => verdict::apply(ctx, &input, verdict)?,
         EventKind::Request(request) => request::apply(ctx, &input, request)?,
     };
@@ -181,7 +181,7 @@ pub(crate) fn apply_effect(
     if planted(Fault::ReducerPanics) && event.r#type == "Planted.Panic.v1" {
         planted_panic();
     }
-    let late = age_ms > ctx.parameters.max_age_ms.min(ctx.protocol.late_after_ms_max);
+    let late = age_ms > ctx.parameters.max_age_ms;
     Ok((if code == Code::EventApplied && late { Code::EventAppliedLate } else { code }, None))
 }
 

@@ -54,7 +54,8 @@ impl GenesisState {
             return Err(GenesisError::Continues);
         }
         let writes = first_rows(genesis)?;
-        let tree = Tree::default().update(&writes, |subtree| Secret::FIRST.salt(Height::ZERO, subtree))?;
+        let secret = Secret::first(genesis);
+        let tree = Tree::default().update(&writes, |subtree| secret.salt(Height::ZERO, subtree))?;
         let decision = Chain::new(trusted).root_decision();
         let parent = Parent { height: Height::ZERO, decision, state_root: tree.tree.root() };
         Ok(Self { writes, tree, parent })
@@ -67,7 +68,7 @@ pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
     let first = Height::ZERO;
     state.put(keys::single(Space::Parameters), Parameters::default())?;
     state.put(keys::single(Space::Logs), Logs::default())?;
-    state.put(keys::single(Space::Secret), Secret::FIRST)?;
+    state.put(keys::single(Space::Secret), Secret::first(genesis))?;
     registry::add_tenant(&mut state, &all_tenants())?;
     let threshold = genesis.administrators.threshold;
     let list = genesis.administrators.keys.clone();

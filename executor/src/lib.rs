@@ -57,7 +57,7 @@
 //! | modules | purpose |
 //! |---|---|
 //! | [`block`], `decoded`, `context`, `parallel`, [`applied`] | the entry point, with its input, working state, threads and result |
-//! | `transaction`, `event`, [`window`], `marks` | the outcome of each transaction, the checks of an event, and replay protection |
+//! | `transaction`, `event`, `window`, `marks` | the outcome of each transaction, the checks of an event, and replay protection |
 //! | `policy_effect`, `counting`, `budget` | the policies for one event: matches and quotas, counters, and the limits of automatic rules |
 //! | `subject`, `subject_expiry` | the rows of subjects with their scores, and their expiry |
 //! | `command`, `request`, `verdict` | the order of commands, operators' requests and analysts' verdicts |
@@ -125,7 +125,7 @@ mod subject_expiry;
 mod transaction;
 pub mod tree;
 mod verdict;
-pub mod window;
+mod window;
 
 pub use context::{administrators_at, is_executing_item};
 pub use event::charged_bytes;

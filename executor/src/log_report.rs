@@ -33,8 +33,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, report: &LogReport) -> ItemResul
         return Ok(Code::ReportApplied);
     }
     let LogState { size, root } = statement.audit_log;
-    let log_size = ctx.protocol.keeps_log_size.then_some(size.get());
-    ctx.state.put(key, Reported { seq, at_ms: ctx.now_ms, supported, log_size })?;
+    ctx.state.put(key, Reported { seq, at_ms: ctx.now_ms, supported })?;
     ctx.audit.push(AuditEntry::NodeLog(NodeLog { validator: author.name, size, root }));
     Ok(Code::ReportApplied)
 }

@@ -1,7 +1,7 @@
 //! Marks distinguish a duplicate from a different event with the same sequence number.
 //!
-//! A mark is the first four bytes of an event id. A stream stores the marks of its newest 65,536 sequence
-//! numbers. Any event with an older used number counts as a duplicate, so that rereading a topic from its
+//! A mark is the first four bytes of an event id. A stream stores the marks of its highest 2,048 used groups,
+//! however far apart. Any event with an older used number counts as a duplicate, so that rereading a topic from its
 //! start does not flood the dead letters. See `docs/reference/effects.md`, section 3.
 
 use cybermesh_model::rows::{GROUPS_KEPT, Marks, ProducerId, Stream, USERS_MAX, keys};
@@ -10,9 +10,6 @@ use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::List;
 
 use crate::context::BlockContext;
-
-/// The maximum number of groups pruned when a new group starts. After a jump, later groups prune the rest.
-const PRUNED_MAX: usize = 2;
 
 /// The marks of one stream.
 pub(crate) struct StreamMarks<'s> {
@@ -32,19 +29,21 @@ impl StreamMarks<'_> {
         event: ItemId,
     ) -> Result<(), ViewError> {
         let (group, offset) = Marks::place(seq);
+        if group < self.stream.marked_from {
+            return Ok(());
+        }
         let newest = Marks::place(top).0;
         if group > newest {
             let full = std::mem::take(&mut self.stream.newest);
             if full != Marks::default() {
                 ctx.state.put(keys::marks(self.producer, self.number, newest), full)?;
             }
-            self.prune(ctx, group)?;
         }
-        let is_newest = group >= newest;
-        let marks =
-            if is_newest { Some(std::mem::take(&mut self.stream.newest)) } else { self.read(ctx, group)? };
-        let Some(mut marks) = marks else { return Ok(()) };
+
+        let mut marks =
+            if group >= newest { std::mem::take(&mut self.stream.newest) } else { self.read(ctx, group)? };
         let mut users = marks.users.into_vec();
+        let is_new = users.is_empty();
         users.reserve_exact(USERS_MAX.saturating_sub(users.len()));
         if users.len() <= offset {
             users.resize(offset.saturating_add(1), 0);
@@ -53,7 +52,8 @@ impl StreamMarks<'_> {
             *user = Marks::of(event);
         }
         marks.users = List::new(users).ok_or(ViewError::Bound("a group's marks"))?;
-        self.write(ctx, group, marks)
+        self.write(ctx, group, marks)?;
+        if is_new { self.count_group(ctx) } else { Ok(()) }
     }
 
     /// Returns `true` if the event differs from all earlier events with this used sequence number. The
@@ -66,8 +66,10 @@ impl StreamMarks<'_> {
     ) -> Result<bool, ViewError> {
         let (group, offset) = Marks::place(seq);
         let mark = Marks::of(event);
-        let Some(mut marks) = self.read(ctx, group)? else { return Ok(false) };
-        if marks.users.get(offset) == Some(&mark) || marks.others.contains(&mark) {
+        let mut marks = self.read(ctx, group)?;
+        // An old or closed number has no mark.
+        let user = marks.users.get(offset).copied().unwrap_or(0);
+        if user == 0 || user == mark || marks.others.contains(&mark) {
             return Ok(false);
         }
         let mut others = marks.others.to_vec();
@@ -79,16 +81,11 @@ impl StreamMarks<'_> {
         Ok(true)
     }
 
-    /// Returns the marks of a group, or `None` if the group is too old.
-    fn read(&self, ctx: &mut BlockContext<'_>, group: u64) -> Result<Option<Marks>, ViewError> {
-        let newest = Marks::place(self.stream.top).0;
-        if group >= newest {
-            return Ok(Some(self.stream.newest.clone()));
+    fn read(&self, ctx: &mut BlockContext<'_>, group: u64) -> Result<Marks, ViewError> {
+        if group >= Marks::place(self.stream.top).0 {
+            return Ok(self.stream.newest.clone());
         }
-        if newest.saturating_sub(group) >= GROUPS_KEPT {
-            return Ok(None);
-        }
-        ctx.state.get_or_default(&keys::marks(self.producer, self.number, group)).map(Some)
+        ctx.state.get_or_default(&keys::marks(self.producer, self.number, group))
     }
 
     fn write(&mut self, ctx: &mut BlockContext<'_>, group: u64, marks: Marks) -> Result<(), ViewError> {
@@ -99,27 +96,16 @@ impl StreamMarks<'_> {
         ctx.state.put(keys::marks(self.producer, self.number, group), marks)
     }
 
-    /// Deletes the oldest groups when `group` starts.
-    fn prune(&mut self, ctx: &mut BlockContext<'_>, group: u64) -> Result<(), ViewError> {
-        let key = |group| keys::marks(self.producer, self.number, group);
-        let end = group.saturating_add(1).saturating_sub(GROUPS_KEPT);
-        for _ in 0..PRUNED_MAX {
-            if self.stream.marked_from >= end {
-                break;
-            }
-            // A stream without gaps needs no search, which costs the store several times as much as a read.
-            let next = key(self.stream.marked_from);
-            let oldest = match ctx.state.get::<Marks>(&next)? {
-                Some(_) => Some(next),
-                None => ctx.state.first::<Marks>((&next, &key(end)))?,
-            };
-            let number =
-                oldest.as_ref().and_then(|key| key.last_chunk()).map(|last| u64::from_be_bytes(*last));
-            self.stream.marked_from = number.map_or(end, |number| number.saturating_add(1));
-            if let Some(oldest) = oldest {
-                ctx.state.delete::<Marks>(oldest)?;
-            }
+    /// Counts a new group. Beyond the limit, the lowest group is deleted, which may be the new one.
+    fn count_group(&mut self, ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+        if self.stream.groups < GROUPS_KEPT {
+            self.stream.groups = self.stream.groups.saturating_add(1);
+            return Ok(());
         }
-        Ok(())
+        let key = |group| keys::marks(self.producer, self.number, group);
+        let (lowest, group) =
+            ctx.state.first_numbered::<Marks>(key(self.stream.marked_from), &key(u64::MAX))?;
+        self.stream.marked_from = group.saturating_add(1);
+        ctx.state.delete::<Marks>(lowest)
     }
 }

@@ -138,16 +138,17 @@ fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &R
     let (Some(tx_path), Some(history_path)) = (path(&proof.tx_path), path(&proof.history_path)) else {
         return false;
     };
-    let same = matches!(&leaf.item, Item::Event(bytes)
-        if SignedEvent::decode_in_leaf(&bytes.share()).is_ok_and(|event| event.id() == origin.id()));
-    let index = leaf.index.get();
+    let Item::Event(bytes) = &leaf.item else { return false };
+    let Ok(event) = SignedEvent::read_in_leaf(&bytes.share()) else { return false };
+
+    let hash = TxLeaf::hash_of_event(leaf.index, leaf.author, leaf.outcome, &event);
     let tx = &decision.tx;
-    let in_block = verify_inclusion(&leaf.hash(), index, tx.size.get(), &tx_path, &tx.root).is_ok();
+    let in_block = verify_inclusion(&hash, leaf.index.get(), tx.size.get(), &tx_path, &tx.root).is_ok();
     let hash = leaf_hash(decision.hash().0.as_bytes());
     let at = decision.height.get();
     let in_history =
         verify_inclusion(&hash, at, recent.height.get(), &history_path, &recent.history_root).is_ok();
-    same && is_rejection(leaf.outcome) && in_block && in_history
+    event.id() == origin.id() && is_rejection(leaf.outcome) && in_block && in_history
 }
 
 fn proves_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {

@@ -152,7 +152,6 @@ pub fn parts_of_validator(validator: &Validator) -> Vec<Vec<u8>> {
         keys::key_part(Algorithm::Ed25519, &validator.ed25519.0),
         keys::key_part(Algorithm::Ed25519, &validator.libp2p.0),
         keys::key_part(Algorithm::MlDsa65, &validator.ml_dsa_65.0),
-        keys::key_part(Algorithm::MlDsa44, &validator.ml_dsa_44.0),
     ]
 }
 

@@ -47,7 +47,7 @@ impl<'a> Replay<'a> {
     ) -> Result<Self, ViewError> {
         let mut state = State::new(&EmptyView);
         state.put(keys::single(Space::Parameters), parameters)?;
-        state.put(keys::single(Space::Secret), Secret::FIRST)?;
+        state.put(keys::single(Space::Secret), Secret::ZERO)?;
         registry::add_tenant(&mut state, &cybermesh_proto::access::all_tenants())?;
         for (kid, row) in registered {
             registry::add_tenant(&mut state, &row.tenant)?;

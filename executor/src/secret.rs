@@ -1,11 +1,12 @@
 //! The secret from which a block derives the salts of subtrees and the nonces of audit leaves and records.
 //!
-//! The secret is a running hash over the signatures of all decided items and the nonces of their events. A client
-//! that has missed one event cannot compute a salt or a nonce, and so cannot check a guess against a hash
-//! that it sees in a proof.
+//! The secret is a running hash over the nonce of the genesis, the signatures of all decided items and the nonces of
+//! their events. A client that has missed one event cannot compute a salt or a nonce, and so cannot check a guess
+//! against a hash that it sees in a proof.
 
 use cybermesh_model::rows::{Row, Space};
 use cybermesh_proto::domain::Domain;
+use cybermesh_proto::genesis::Genesis;
 use cybermesh_proto::hash::{sha256, tagged};
 use cybermesh_proto::wire::{Fixed, Wire};
 use cybermesh_proto::{Digest, Height};
@@ -37,8 +38,14 @@ pub(crate) enum Purpose {
 }
 
 impl Secret {
-    /// The secret of a genesis, which has nothing to hide.
-    pub const FIRST: Self = Self { hash: Digest::ZERO };
+    /// The secret of a state whose hashes are never published.
+    pub const ZERO: Self = Self { hash: Digest::ZERO };
+
+    /// Returns the secret of a genesis. No proof shows the nonce, so the first roots confirm no guess of the genesis.
+    #[must_use]
+    pub fn first(genesis: &Genesis) -> Self {
+        Self { hash: tagged(Domain::SECRET, &genesis.nonce.0) }
+    }
 
     /// Adds the seal and the nonces of each bundle of a block. Other items are rare, and are added whole.
     pub(crate) fn extend(self, batches: &[DecodedBatch]) -> Self {

@@ -197,6 +197,17 @@ impl State<'_> {
         table.first(view, from, below)
     }
 
+    /// Returns the first key in a range that must have one, and the number with which that key ends.
+    pub(crate) fn first_numbered<R: Row>(&mut self, from: Key, below: &[u8]) -> Result<(Key, u64), ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        // Consecutive numbers need no search, which costs the store several times as much as a read.
+        let key = if self.get::<R>(&from)?.is_some() { Some(from) } else { self.first::<R>((&from, below))? };
+        let number = key.as_ref().and_then(|key| key.last_chunk()).map(|last| u64::from_be_bytes(*last));
+        key.zip(number).ok_or_else(|| ViewError::Fault(format!("the state lacks a {}", <R as Wire>::NAME)))
+    }
+
     /// Returns the rows of a range that the caller knows to be short.
     pub(crate) fn all<R: Row>(&mut self, (mut from, below): keys::Bounds) -> Result<Vec<R>, ViewError>
     where

@@ -1,24 +1,18 @@
 //! The replay window of a stream, which lets each sequence number be consumed once.
 //!
-//! Events may arrive out of order within [`SPAN`] numbers. Bitmaps exist only while the window has holes. The
-//! audit log records old holes, and the unused numbers that an advancing window closes. See
-//! `docs/reference/effects.md`, section 3.
+//! Events may arrive in any order, and jump any distance. A stream with holes has a bitmap for its lowest chunk, and for
+//! each higher chunk with a used number. Beyond `chunks_max`, a new bitmap closes the oldest holes if those are
+//! `gap_ms` old. Until then it is refused if more than `chunks_max` bitmaps are not full. The audit log records old holes
+//! and closed numbers. See `docs/reference/effects.md`, section 3.
 
-use cybermesh_model::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys, read};
-use cybermesh_model::view::{View, ViewError};
+use cybermesh_model::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::Count;
 use cybermesh_proto::audit::{AuditEntry, SeqRange};
 use cybermesh_proto::event::BareEvent;
 
 use crate::context::BlockContext;
 use crate::marks::StreamMarks;
-
-/// The window size: a stream may run 524,288 sequence numbers ahead of its first hole. An advance leaves about half
-/// of them open at least.
-pub const SPAN: u64 = 1 << 19;
-
-/// The maximum number of chunks in a window. A window that starts inside a chunk touches one extra chunk.
-const CHUNKS_MAX: u64 = SPAN / CHUNK_SEQS + 1;
 
 /// The maximum number of chunks that one event scans for holes.
 const CHUNKS_SCANNED_MAX: u32 = 4;
@@ -32,31 +26,10 @@ pub(crate) enum SeqClaim {
     Used,
     /// A different event used the number.
     UsedByAnother,
-    /// The number is beyond the window, and the window cannot advance yet.
-    BeyondWindow,
+    /// The number needs another bitmap, and the oldest holes are too young to close.
+    WindowFull,
     /// The producer may not begin another stream.
     TooManyStreams,
-}
-
-/// Returns whether a sequence number is used or closed.
-pub fn is_used(view: &dyn View, producer: ProducerId<'_>, stream: u32, seq: u64) -> Result<bool, ViewError> {
-    let Some(window) = read::<Stream>(view, &keys::stream(producer, stream))? else { return Ok(false) };
-    if seq < window.low || seq > window.top {
-        return Ok(seq < window.low);
-    }
-    let (chunk, offset) = split(seq);
-    Ok(read::<Chunk>(view, &keys::chunk(producer, stream, chunk))?
-        .is_some_and(|chunk| chunk.contains(offset)))
-}
-
-/// Returns whether `seq`, which is beyond the window, advances it without waiting. That requires that at least a quarter
-/// of the numbers from `low` up to `seq` are used.
-///
-/// The rule must look at the whole window. If it judged only the numbers left behind, an old hole would refuse new events,
-/// and these would leave the next hole.
-#[must_use]
-pub fn moves_at_once(stream: &Stream, seq: u64) -> bool {
-    stream.above.saturating_mul(4) >= seq.saturating_sub(stream.low)
 }
 
 /// The window of one stream during an update.
@@ -87,7 +60,7 @@ pub(crate) fn claim(
     let top = stream.top;
     let mut window = Window { ctx, producer, number, stream };
     let mut claim = window.claim(seq)?;
-    if claim == SeqClaim::Granted {
+    if claim == SeqClaim::Granted && window.stream.chunks > 0 {
         window.report_gaps()?;
     }
     let mut stream = window.stream;
@@ -112,12 +85,6 @@ fn begin_stream(ctx: &mut BlockContext<'_>, producer: ProducerId<'_>) -> Result<
     Ok(true)
 }
 
-/// Splits a sequence number into its chunk and its offset in the chunk.
-const fn split(seq: u64) -> (u64, u64) {
-    let offset = seq.saturating_sub(1);
-    (offset / CHUNK_SEQS, offset % CHUNK_SEQS)
-}
-
 /// Returns the first sequence number of a chunk.
 const fn start(chunk: u64) -> u64 {
     chunk.saturating_mul(CHUNK_SEQS).saturating_add(1)
@@ -128,167 +95,122 @@ impl Window<'_, '_> {
         if seq < self.stream.low {
             return Ok(SeqClaim::Used);
         }
-        if seq < self.stream.low.saturating_add(SPAN) {
-            return self.consume(seq);
-        }
-        if moves_at_once(&self.stream, seq) {
-            self.advance_past(seq.saturating_sub(SPAN))?;
-            return self.consume(seq);
-        }
-        let since = *self.stream.beyond_since_ms.get_or_insert(self.ctx.now_ms);
-        if self.ctx.now_ms < since.saturating_add(self.ctx.parameters.gap_ms) {
-            return Ok(SeqClaim::BeyondWindow);
-        }
-        // A stream that keeps losing numbers, as to a quota, would stop again at once. It gets half a window of
-        // room, and its next wait runs while it uses that room.
-        self.advance_past(seq.saturating_sub(SPAN / 2))?;
-        let claim = self.consume(seq)?;
-        self.stream.beyond_since_ms = Some(self.ctx.now_ms);
-        Ok(claim)
-    }
-
-    /// Uses a number within the window.
-    fn consume(&mut self, seq: u64) -> Result<SeqClaim, ViewError> {
-        let (number, offset) = split(seq);
-        if seq > self.stream.low {
-            let mut chunk = self.used_in(number)?.unwrap_or_else(|| Chunk::new(self.ctx.now_ms, 0));
-            if chunk.contains(offset) {
-                return Ok(SeqClaim::Used);
-            }
-            chunk.set(offset);
-            self.stream.above = self.stream.above.saturating_add(1);
-            self.ctx.state.put(self.key(number), chunk)?;
-        } else if self.stream.top < seq {
+        if self.stream.chunks == 0 {
             // The common case needs no bitmap: the event is in order and the stream has no holes.
-            self.move_to(seq.saturating_add(1));
-            self.stream.top = seq;
-            return Ok(SeqClaim::Granted);
-        } else {
-            self.skip_one(number, offset)?;
+            if seq == self.stream.low {
+                self.stream.low = seq.saturating_add(1);
+                self.stream.top = seq;
+                return Ok(SeqClaim::Granted);
+            }
+            self.open(self.lowest())?;
         }
+
+        let (number, offset) = Chunk::place(seq);
+        let mut chunk = match self.chunk(number)? {
+            Some(chunk) if chunk.contains(offset) => return Ok(SeqClaim::Used),
+            Some(chunk) => chunk,
+            None if self.ctx.parameters.window_wait_ms(&self.stream, self.ctx.now_ms).is_some() => {
+                return Ok(SeqClaim::WindowFull);
+            }
+            None => {
+                let is_old = self.ctx.now_ms >= self.ctx.parameters.closable_ms(&self.stream);
+                if is_old && self.stream.chunks > self.ctx.parameters.chunks_max {
+                    self.close_oldest(number)?;
+                }
+                self.open(number)?
+            }
+        };
+        chunk.set(offset);
+        if chunk.first_hole() == CHUNK_SEQS {
+            self.stream.full = self.stream.full.saturating_add(1);
+        }
+        self.ctx.state.put(self.key(number), chunk)?;
         self.stream.top = self.stream.top.max(seq);
-        self.advance_low()?;
+
+        self.release_lowest()?;
         Ok(SeqClaim::Granted)
     }
 
-    /// Advances `low` by one, and deletes the bitmap if `low` leaves its chunk.
-    fn skip_one(&mut self, number: u64, offset: u64) -> Result<(), ViewError> {
-        self.move_to(self.stream.low.saturating_add(1));
-        let behind = offset.saturating_add(1) >= CHUNK_SEQS;
-        if behind { self.delete_chunk(number) } else { Ok(()) }
+    /// Returns the bitmap of a chunk, and stores a new one if there is none.
+    fn open(&mut self, number: u64) -> Result<Chunk, ViewError> {
+        if let Some(chunk) = self.chunk(number)? {
+            return Ok(chunk);
+        }
+        // A late event inherits the age of its hole, so that no order of events renews a wait.
+        let chunk = Chunk::new(self.next_above(number)?.1, self.stream.low.saturating_sub(start(number)));
+        self.ctx.state.put(self.key(number), chunk.clone())?;
+        if self.stream.chunks == 1 {
+            self.stream.passed_ms = chunk.since_ms;
+        }
+        self.stream.chunks = self.stream.chunks.saturating_add(1);
+        Ok(chunk)
     }
 
-    /// Advances the window to the first chunk above `seq`.
-    fn advance_past(&mut self, seq: u64) -> Result<(), ViewError> {
-        let new_start = seq.div_ceil(CHUNK_SEQS);
-        self.close_chunks(split(self.stream.low).0, new_start)?;
-        self.move_to(start(new_start));
+    /// Closes and logs the holes below the second bitmap, but none from the chunk `wanted` on.
+    fn close_oldest(&mut self, wanted: u64) -> Result<(), ViewError> {
+        let lowest = self.lowest();
+        let above = lowest.saturating_add(1);
+        let end = self.next_above(lowest)?.0.min(wanted);
+
+        let chunk = self.open(lowest)?;
+        if chunk.first_hole() < CHUNK_SEQS {
+            self.ctx.audit.push(AuditEntry::GapClosed(self.seq_range(lowest, above, Some(&chunk))));
+        }
+        if above < end {
+            self.ctx.audit.push(AuditEntry::GapClosed(self.seq_range(above, end, None)));
+        }
+        self.advance(start(end))
+    }
+
+    /// Deletes the lowest bitmap if it has no hole. One bitmap for each event bounds the work of a block.
+    fn release_lowest(&mut self) -> Result<(), ViewError> {
+        let offset = self.open(self.lowest())?.first_hole();
+        let low = start(self.lowest()).saturating_add(offset);
+        if offset == CHUNK_SEQS || low > self.stream.top { self.advance(low) } else { Ok(()) }
+    }
+
+    /// Deletes the lowest bitmap, and lets the window begin at `low`.
+    fn advance(&mut self, low: u64) -> Result<(), ViewError> {
+        if self.open(self.lowest())?.first_hole() == CHUNK_SEQS {
+            self.stream.full = self.stream.full.saturating_sub(1);
+        }
+        self.ctx.state.delete::<Chunk>(self.key(self.lowest()))?;
+        self.stream.chunks = self.stream.chunks.saturating_sub(1);
+        self.stream.low = low;
+        if self.stream.chunks > 0 {
+            self.open(self.lowest())?;
+            self.stream.passed_ms = self.next_above(self.lowest())?.1;
+        }
         Ok(())
     }
 
-    /// Closes the chunks `first..end` and logs their unused sequence numbers.
-    fn close_chunks(&mut self, first: u64, end: u64) -> Result<(), ViewError> {
-        let mut empty_from = first;
-        let mut used = 0_u64;
-        for number in first..end.min(first.saturating_add(CHUNKS_MAX)) {
-            let Some(chunk) = self.used_in(number)? else { continue };
-            used = used.saturating_add(chunk.used());
-            self.close_empty(empty_from, number);
-            empty_from = number.saturating_add(1);
-            if !chunk.is_full() {
-                let range = self.seq_range(number, empty_from, Some(&chunk));
-                self.ctx.audit.push(AuditEntry::GapClosed(range));
-            }
-            self.delete_chunk(number)?;
-        }
-        self.close_empty(empty_from, end);
-        // `used` includes the numbers below `low`, which `above` does not count.
-        let closed = used.saturating_sub(split(self.stream.low).1);
-        self.stream.above = self.stream.above.saturating_sub(closed);
-        Ok(())
-    }
-
-    /// Logs a range of chunks that were closed entirely unused.
-    fn close_empty(&mut self, first: u64, end: u64) {
-        if first < end {
-            let range = self.seq_range(first, end, None);
-            self.ctx.audit.push(AuditEntry::GapClosed(range));
-        }
-    }
-
-    /// Advances `low` to the first hole and deletes the bitmaps behind it. The chunk of `low` keeps a bitmap
-    /// only while holes remain.
-    fn advance_low(&mut self) -> Result<(), ViewError> {
-        loop {
-            let (number, offset) = split(self.stream.low);
-            let holes = self.stream.top >= self.stream.low;
-            let Some(chunk) = self.chunk(number)? else {
-                if holes && offset > 0 {
-                    self.ctx.state.put(self.key(number), Chunk::new(self.ctx.now_ms, offset))?;
-                }
-                return Ok(());
-            };
-            if !holes {
-                return self.delete_chunk(number);
-            }
-            if let Some(hole) = chunk.first_hole(offset) {
-                self.skip_used(start(number).saturating_add(hole));
-                return if self.stream.top < self.stream.low { self.delete_chunk(number) } else { Ok(()) };
-            }
-            self.skip_used(start(number.saturating_add(1)));
-            self.delete_chunk(number)?;
-        }
-    }
-
-    fn delete_chunk(&mut self, number: u64) -> Result<(), ViewError> {
-        let key = self.key(number);
-        if self.ctx.state.get::<Chunk>(&key)?.is_some() {
-            self.ctx.state.delete::<Chunk>(key)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Advances `low` over numbers that were used out of order.
-    fn skip_used(&mut self, low: u64) {
-        let passed = low.saturating_sub(self.stream.low);
-        self.stream.above = self.stream.above.saturating_sub(passed);
-        self.move_to(low);
-    }
-
-    fn move_to(&mut self, low: u64) {
-        if low != self.stream.low {
-            self.stream.low = low;
-            self.stream.beyond_since_ms = None;
-        }
-    }
-
-    /// Logs chunks whose holes are older than `max_age_ms`, oldest first and a few for each event.
+    /// Logs holes that are older than `max_age_ms`, oldest first and a few for each event.
     fn report_gaps(&mut self) -> Result<(), ViewError> {
-        let newest = split(self.stream.top).0;
-        let mut number = self.stream.unreported.max(split(self.stream.low).0);
+        let mut number = self.stream.unreported.max(self.lowest());
         for _ in 0..CHUNKS_SCANNED_MAX {
-            // Without holes, no chunk needs a look.
-            if number > newest || self.stream.top < self.stream.low {
+            if start(number) > self.stream.top {
                 break;
             }
-            if let Some(chunk) = self.used_in(number)? {
-                let seq = |hole: u64| start(number).saturating_add(hole);
-                let holes = chunk.first_hole(0).is_some_and(|hole| seq(hole) < self.stream.top);
-                let due = chunk.created_ms.saturating_add(self.ctx.parameters.max_age_ms);
-                if holes && self.ctx.now_ms < due {
+            let Some(chunk) = self.chunk(number)? else {
+                let (next, since_ms) = self.next_above(number)?;
+                if self.ctx.now_ms < since_ms.saturating_add(self.ctx.parameters.max_age_ms) {
                     break;
                 }
-                if holes {
-                    let range = self.seq_range(number, number.saturating_add(1), Some(&chunk));
-                    self.ctx.audit.push(AuditEntry::Gap(range));
-                } else if number == newest {
+                self.ctx.audit.push(AuditEntry::Gap(self.seq_range(number, next, None)));
+                number = next;
+                continue;
+            };
+
+            let above = number.saturating_add(1);
+            let hole = start(number).saturating_add(chunk.first_hole());
+            if hole < start(above) {
+                let due_ms = chunk.since_ms.saturating_add(self.ctx.parameters.max_age_ms);
+                if hole > self.stream.top || self.ctx.now_ms < due_ms {
                     break;
                 }
-            } else if number == newest {
-                break;
+                self.ctx.audit.push(AuditEntry::Gap(self.seq_range(number, above, Some(&chunk))));
             }
-            number = number.saturating_add(1);
+            number = above;
         }
         self.stream.unreported = number;
         Ok(())
@@ -304,20 +226,23 @@ impl Window<'_, '_> {
         }
     }
 
+    /// Returns the chunk and the time of the next bitmap. Above `top`, these are the next chunk and now.
+    fn next_above(&mut self, number: u64) -> Result<(u64, u64), ViewError> {
+        let above = number.saturating_add(1);
+        if start(above) > self.stream.top {
+            return Ok((above, self.ctx.now_ms));
+        }
+        let (key, next) = self.ctx.state.first_numbered::<Chunk>(self.key(above), &self.key(u64::MAX))?;
+        Ok((next, self.ctx.state.get_required::<Chunk>(&key)?.since_ms))
+    }
+
+    const fn lowest(&self) -> u64 {
+        Chunk::place(self.stream.low).0
+    }
+
     fn chunk(&mut self, number: u64) -> Result<Option<Chunk>, ViewError> {
         let key = self.key(number);
         Ok(self.ctx.state.get::<Chunk>(&key)?.cloned())
-    }
-
-    /// Returns a chunk's bitmap with the numbers below `low` set, or `None` if the chunk is unused.
-    fn used_in(&mut self, number: u64) -> Result<Option<Chunk>, ViewError> {
-        let (at, below) = split(self.stream.low);
-        let used = if number == at { below } else { 0 };
-        let mut chunk = self.chunk(number)?;
-        if used > 0 {
-            chunk.get_or_insert_with(|| Chunk::new(self.ctx.now_ms, 0)).fill(used);
-        }
-        Ok(chunk)
     }
 
     fn key(&self, number: u64) -> Vec<u8> {

@@ -1,4 +1,4 @@
-//! Tests which rule wins, with the cases that also test the Python kit.
+//! Tests which rule wins, with the cases of `winner.json`.
 
 use cybermesh_model::rows::{Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;

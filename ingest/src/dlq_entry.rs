@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::DeadLetter;
 use cybermesh_proto::message::record_from_bytes;
-use cybermesh_proto::{Code, ItemId};
+use cybermesh_proto::{Code, ItemId, Outcome};
 use prost::Message as _;
 
 use crate::dead_file;
@@ -90,11 +90,11 @@ impl DlqEntry {
         }
         let leaf = record_from_bytes(&record.value?).ok()?.leaf?;
         let dead_letter = DeadLetter::decode(leaf.value.as_slice()).ok()?;
-        let code = u16::try_from(dead_letter.outcome).ok().and_then(Code::from_number)?;
-        let events = Vec::from_iter(SignedEvent::decode(&dead_letter.original).ok());
+        let code = Outcome(dead_letter.outcome.try_into().ok()?);
+        let events = Vec::from_iter(SignedEvent::read(&dead_letter.original).ok());
         let note =
             if dead_letter.message.is_empty() { code.meaning().to_owned() } else { dead_letter.message };
-        let code = code.name().to_owned();
+        let code = code.to_string();
         let time_ms = dead_letter.decided_at_ms;
         let source = Source::Rejected(dead_letter.original);
         Some(Self { queue, name, time_ms, code, note, events, source })

@@ -1,4 +1,4 @@
-//! Verifies saved topics from the genesis alone. The verifier must report removed, altered, moved, repeated
+//! Verifies topics from the genesis alone. The verifier must report removed, altered, moved, repeated
 //! and forged records.
 
 use cybermesh_fixtures::fake::AcceptAll;
@@ -14,7 +14,7 @@ use crate::common::chain::{Chain, certificate};
 /// A problem at an offset: a duplicate, a gap after a sequence number, or a refusal.
 type Finding = (Partition, u64, Result<Option<u64>, Code>);
 
-/// All saved records of each partition, in order.
+/// All records of each partition, in order.
 struct Saved {
     chain: Chain,
     topics: Vec<(Partition, Vec<Vec<u8>>)>,
@@ -219,23 +219,6 @@ fn retired_keys_cannot_rewrite_history() {
     }
     assert!(records.poll(&AcceptAll).iter().all(|read| read.status == RecordStatus::Next));
     assert_refuses_retired_keys(&mut saved, &mut records);
-}
-
-#[test]
-fn saved_commits_prove_records_in_any_order() {
-    let mut saved = Saved::new();
-    let commits = saved.chain.topics.commits();
-    saved.of(commits).swap(1, 4);
-    let from = saved.chain.topics.partitions().map(|one| (one, Some(0)));
-    let light_client = LightClient::new(saved.chain.test_chain.trusted.clone());
-    let records = RecordVerifier::new(saved.chain.topics.clone(), light_client, from, 10_000);
-    let mut records = records.in_any_order();
-    for (partition, values) in &saved.topics {
-        (0..).zip(values).for_each(|(offset, value)| records.push(*partition, offset, value.clone()));
-    }
-    let read = records.poll(&AcceptAll);
-    assert!(read.iter().all(|one| one.partition == commits || one.status == RecordStatus::Next));
-    assert!(!records.has_pending(), "some records are not proven");
 }
 
 #[test]

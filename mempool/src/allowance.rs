@@ -196,7 +196,7 @@ impl Undecided {
     /// Remembers the events that the chain has ordered without counting them. `codes` are the bundle's outcomes.
     pub(crate) fn bill(&mut self, item: &CheckedItem, codes: &[Code]) {
         let free =
-            [Code::EventSeqUsed, Code::EventSeqTaken, Code::EventBeyondSpan, Code::EventTooManyStreams];
+            [Code::EventSeqUsed, Code::EventSeqTaken, Code::EventWindowFull, Code::EventTooManyStreams];
         let was_free = |index: u8| codes.get(usize::from(index)).is_some_and(|code| free.contains(code));
         for Charge { key, usage, now_ms, events } in &item.info().charges {
             let size = total(events.iter().filter(|(index, _)| was_free(*index)));

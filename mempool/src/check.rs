@@ -269,7 +269,7 @@ impl RegistryView<'_> {
 
     fn precheck_bundle(&mut self, bundle: &Bundle, purpose: Purpose) -> Result<Prechecked, CheckError> {
         for signed in bundle.events() {
-            self.check_event_size(signed).map_err(|error| at_event(error, signed))?;
+            self.check_event_limits(signed).map_err(|error| at_event(error, signed))?;
         }
         // An agent's event is alone in its bundle, so all events need the same role.
         let first = bundle.first();
@@ -305,7 +305,13 @@ impl RegistryView<'_> {
         }
     }
 
-    fn check_event_size(&self, signed: &SignedEvent) -> Result<(), CheckError> {
+    fn check_event_limits(&self, signed: &SignedEvent) -> Result<(), CheckError> {
+        let (field, version) = (signed.last_field(), self.protocol.version);
+        if field > self.protocol.event_field_max {
+            let note = format!("protocol version {version} has no event field {field}");
+            return Err(refused(Code::EventMalformed, note));
+        }
+
         let (length, max) = (bytes(signed.size()), u64::from(self.checker.rules.limits.event_bytes));
         if length > max {
             return Err(refused(
@@ -374,8 +380,8 @@ impl RegistryView<'_> {
 
     fn redrive(&mut self, bytes: &[u8]) -> Result<ItemInfo, CheckError> {
         let signed = SignedRedrive::decode(bytes)?;
-        self.check_event_size(signed.origin())?;
-        self.check_event_size(signed.event())?;
+        self.check_event_limits(signed.origin())?;
+        self.check_event_limits(signed.event())?;
         let unknown = || Refusal::new(Code::RedriveField, "operator");
         let operator = Digest::from_slice(&signed.redrive().operator).map(Kid).ok_or_else(unknown)?;
         let key = self.key(operator, Role::Service)?;

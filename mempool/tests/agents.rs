@@ -1,16 +1,21 @@
-//! Tests the admission of enrolments and acknowledgements.
+//! Tests the admission of enrolments and acknowledgements, and the limits that differ between versions.
 
 use cybermesh_effects::items::{event, governance, signed, with_payload, with_rule_request};
 use cybermesh_effects::system_items::parameters;
-use cybermesh_effects::{Account, BEGIN_MS};
+use cybermesh_effects::{Account, BEGIN_MS, proofs};
 use cybermesh_mempool::{Admission, BatchDraft, DiskSpace, Effect, Input, Lane};
-use cybermesh_proto::consensus::Item;
+use cybermesh_proto::consensus::{Item, ItemKind};
+use cybermesh_proto::event::BundleDraft;
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL, SOURCE_REPORT};
 use cybermesh_proto::genesis::Role;
+use cybermesh_proto::message::pb::control::v1::redrive::Proof;
+use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::message::signature_list;
 use cybermesh_proto::protocol::support_in_this_thread;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BatchSeq, Code, Epoch, ValidatorIndex};
+use prost::Message as _;
 
 use crate::common::driver::Driver;
 use crate::common::{Node, TestRegistry, code};
@@ -45,30 +50,58 @@ fn only_a_key_of_the_role_agent_signs_a_small_event_of_an_agent() {
     }
 }
 
-#[test]
-fn size_limit_is_that_of_the_epoch_of_the_batch_and_not_that_of_the_program() {
-    support_in_this_thread(18);
-    let agent = account("agent", AGENT_ENFORCED);
-    let large = agent_event(&agent, AGENT_ENFORCED, 0, 20 * 1024);
-    let mut registry = TestRegistry::new(&[&agent], 4);
-    assert_eq!(code(registry.check(large.clone())), Code::EventTooLarge);
-    registry.begin_epoch(900, 4, 18);
-    let admitted = registry.check(large).unwrap();
+/// Checks that the version of the epoch, and not the program, decides on an item that only version 2 allows.
+fn expect_valid_from_version_2(accounts: &[&Account], item: Item, before: Code) {
+    support_in_this_thread(2);
+    let mut registry = TestRegistry::new(accounts, 4);
+    assert_eq!(code(registry.check(item.clone())), before);
+    registry.begin_epoch(900, 4, 2);
+    let admitted = registry.check(item.clone()).unwrap();
     let batch = registry.received(&registry.batch_of(Epoch::new(1), 1, 1, 1000, vec![admitted.clone()]));
     assert!(registry.checker().check_batch(batch.clone()).is_ok());
     let mut earlier = batch.get().clone();
     earlier.header.epoch = Epoch::ZERO;
     let earlier = registry.verify(&encode_canonical(&earlier));
-    assert_eq!(code(registry.checker().check_batch(earlier)), Code::EventTooLarge);
+    assert_eq!(code(registry.checker().check_batch(earlier)), before);
 
     let (author, reg) = (ValidatorIndex::default(), registry.applied);
     let draft = BatchDraft { epoch: Epoch::ZERO, author, reg, items: vec![admitted] };
     let refused = registry.checker().recheck(&draft, BatchSeq::new(2)).unwrap().refused;
-    assert_eq!(refused[0].1.code, Code::EventTooLarge, "a check under another version is not reused");
+    assert_eq!(refused[0].1.code, before, "a check under another version is not reused");
 
-    support_in_this_thread(17);
+    support_in_this_thread(1);
     assert_eq!(code(registry.checker().check_batch(batch)), Code::ProtocolTooNew);
-    assert_eq!(code(registry.check(agent_event(&agent, AGENT_ENFORCED, 0, 1))), Code::ProtocolTooNew);
+    assert_eq!(code(registry.check(item)), Code::ProtocolTooNew);
+}
+
+#[test]
+fn size_limit_is_that_of_the_epoch_of_the_batch_and_not_that_of_the_program() {
+    let agent = account("agent", AGENT_ENFORCED);
+    let large = agent_event(&agent, AGENT_ENFORCED, 0, 20 * 1024);
+    expect_valid_from_version_2(&[&agent], large, Code::EventTooLarge);
+}
+
+#[test]
+fn new_field_needs_its_version_in_each_event_of_a_bundle_and_in_a_redrive() {
+    let producer = Account::producer("producer", "acme");
+    let [plain, mut extended] =
+        [1, 2].map(|seq| event(&producer, 0, seq, BEGIN_MS, "ip", "203.0.113.7").encode_to_vec());
+    prost::encoding::uint64::encode(26, &1, &mut extended);
+    let keys = producer.key.key_list.keys().iter();
+    let halves = keys.map(|key| (key.algorithm, vec![0; key.algorithm.signature_bytes()])).collect();
+    let draft = BundleDraft::new([(plain, [1; 16]), (extended, [2; 16])]);
+    let bundle = ItemKind::Event.item(draft.assemble(signature_list(producer.kid(), halves))).unwrap();
+    expect_valid_from_version_2(&[&producer], bundle.clone(), Code::EventMalformed);
+
+    let operator = Account::new("operator", "acme", Role::Service, &[]);
+    let redrive = Redrive {
+        chain: TestRegistry::new(&[], 4).rules.chain.0.as_bytes().to_vec(),
+        operator: operator.kid().0.as_bytes().to_vec(),
+        origin: bundle.transaction(1).unwrap().bytes().to_vec(),
+        proof: Some(Proof::Gap(GapProof { height: 1, ..GapProof::default() })),
+        ..Redrive::default()
+    };
+    expect_valid_from_version_2(&[&operator], proofs::signed(&operator, &redrive), Code::EventMalformed);
 }
 
 #[test]

@@ -282,7 +282,7 @@ fn chain_without_quotas_is_read_only_for_the_first_event() {
 
 #[test]
 fn ordered_events_that_use_no_sequence_number_still_use_the_quota() {
-    for code in [Code::EventBeyondSpan, Code::EventTooManyStreams, Code::EventSeqTaken, Code::EventSeqUsed] {
+    for code in [Code::EventWindowFull, Code::EventTooManyStreams, Code::EventSeqTaken, Code::EventSeqUsed] {
         let account = sensor("a", "acme");
         let mut cluster = limited(&[&account], vec![per_minute(Per::Producer, 3)]);
         assert_eq!(cluster.accepted(&account, 1..=9), 3);

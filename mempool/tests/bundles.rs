@@ -132,11 +132,11 @@ fn bundle_with_a_non_final_outcome_is_dropped_with_only_its_undecided_events() {
     node.submit(plain(&account, 1..=4));
     let batch = node.pack().unwrap();
     let item = batch.items().remove(0);
-    let codes = vec![Code::EventSeqUsed, Code::EventApplied, Code::EventBeyondSpan, Code::EventBeyondSpan];
+    let codes = vec![Code::EventSeqUsed, Code::EventApplied, Code::EventWindowFull, Code::EventWindowFull];
     let outcome = ItemOutcome { id: item.id(), codes, batch: 0 };
     node.pool.applied(node.registry.applied, &[batch.reference()], &[outcome]);
     let dropped = node.pool.take_dropped().remove(0);
     assert_eq!((dropped.id, &dropped.ids[..]), (item.id(), &item.ids()[2..]));
-    assert_eq!((dropped.reason.code, dropped.reason.event), (Code::EventBeyondSpan, Some(2)));
+    assert_eq!((dropped.reason.code, dropped.reason.event), (Code::EventWindowFull, Some(2)));
     assert_eq!(node.submit(plain(&account, 1..=4)), Admission::Accepted);
 }

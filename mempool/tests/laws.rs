@@ -33,7 +33,7 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     let outcome = prop_oneof![
         4 => Just(Code::EventApplied),
         1 => Just(Code::EventSeqUsed),
-        1 => Just(Code::EventBeyondSpan)
+        1 => Just(Code::EventWindowFull)
     ];
     let action = prop_oneof![
         8 => (0..3_usize, 1..40_u64, 0..7_u32).prop_map(|(producer, seq, severity)| Action::Submit { producer, seq, severity }),
@@ -104,7 +104,7 @@ impl Model {
             assert!(seen.insert(id), "an item is in two batches at once");
         }
         node.apply(&batches.iter().collect::<Vec<_>>(), code);
-        if code != Code::EventBeyondSpan {
+        if code != Code::EventWindowFull {
             self.open.retain(|id| !seen.contains(id));
             self.done.extend(seen);
         }

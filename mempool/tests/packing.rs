@@ -176,14 +176,14 @@ fn non_final_outcome_drops_item_only_for_own_copy() {
     let copy = node.registry.check(small_event(&account, 1, 4)).unwrap();
     let foreign = node.registry.batch(2, 1, 1000, vec![copy.clone()]);
     node.pool.add_batch(&foreign);
-    node.apply(&[&foreign], Code::EventBeyondSpan);
+    node.apply(&[&foreign], Code::EventWindowFull);
     assert_eq!(node.pool.take_dropped(), []);
     let own = node.pack().expect("the item still waits");
-    node.apply(&[&own], Code::EventBeyondSpan);
+    node.apply(&[&own], Code::EventWindowFull);
     let codes = |dropped: &[DroppedItem]| {
         dropped.iter().map(|dropped| (dropped.id, dropped.reason.code)).collect::<Vec<_>>()
     };
-    assert_eq!(codes(&node.pool.take_dropped()), [(copy.id(), Code::EventBeyondSpan)]);
+    assert_eq!(codes(&node.pool.take_dropped()), [(copy.id(), Code::EventWindowFull)]);
     assert_eq!(
         node.submit(small_event(&account, 1, 4)),
         Admission::Accepted,

@@ -2,12 +2,12 @@
 
 import { clipped, h, isolated, patch } from './dom.js';
 import { SEVERITIES, clock, listed, number, plural, relative, severityName, short } from './format.js';
-import { failedProof, isTooNew, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
+import { failedProof, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 import { href, subjectLink, tenantOf } from './routes.js';
 
 /** @import { Content } from './dom.js' */
-/** @import { AsOf, Outcome, Rule } from 'answers' */
+/** @import { AsOf, Rule } from 'answers' */
 /** @import { Failure, Result } from './types.js' */
 
 /** An answer has the first 16 kill switches. */
@@ -61,7 +61,6 @@ export function partialNote({ as_of: { complete_since } }) {
 
 /** @param {Failure} failure */
 export function failureSentence(failure) {
-  if (isTooNew(failure)) return toned('warning', 'The answer is too new for this console. Reload it from an upgraded node.');
   return toned('failed', failure.code === 'genesis.other' ? 'This node belongs to another chain.' : 'The answer of the node fails its proof.');
 }
 
@@ -75,11 +74,6 @@ export function severity(id) {
   if (id === null) return h('span', { class: 'muted' }, 'unknown');
   const tone = id >= SEVERITIES.length || id < 4 ? null : id === 4 ? 'warning' : 'failed';
   return h('span', { class: tone && `chip ${tone}` }, severityName(id));
-}
-
-/** @param {Outcome} outcome */
-export function outcomeName(outcome) {
-  return outcome.code || `outcome ${outcome.number}`;
 }
 
 /** @param {string} scope */

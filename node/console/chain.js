@@ -53,7 +53,7 @@ export async function openChain(api, pinned, memory) {
   const genesis = await api.bytes('/v1/genesis');
   const hash = verifier.call('genesis_hash', {}, genesis);
   trust.node_genesis = hash.ok ? hash.value : null;
-  const opened = verifier.call('open', { genesis: pinned ?? trust.node_genesis }, genesis);
+  const opened = hash.ok ? verifier.call('open', { genesis: pinned ?? trust.node_genesis }, genesis) : hash;
   if (!opened.ok) return new Chain(api, verifier, { ...trust, proof: 'failed', failure: opened.failure });
   return new Chain(api, verifier, pinned ? { ...trust, proof: 'verified' } : { ...trust, reason: 'no-genesis' }, memory);
 }

@@ -2,11 +2,11 @@
 
 import { failures } from './agents.js';
 import { ApiError } from './api.js';
-import { failureSentence, outcomeName, proven, scopeName, severity, unchecked } from './badges.js';
+import { failureSentence, proven, scopeName, severity, unchecked } from './badges.js';
 import { falsePositiveCommand } from './commands.js';
 import { h, isolated, quoted, replace } from './dom.js';
 import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
-import { card, facts, failedProof, isTooNew, lead, note, refusalBox, toned } from './parts.js';
+import { card, facts, failedProof, lead, note, refusalBox, toned } from './parts.js';
 import { COPY_REJECTED, RETIRED_KEYS, lookedUp, proofPanel, proofState, stepItem } from './proof.js';
 import { KINDS, blockLink, href, subjectLink } from './routes.js';
 import { refusalAsValue } from './view.js';
@@ -24,7 +24,7 @@ const STREAMS = new Map([[2 ** 32 - 1, 'the stream for benchmarks'], [2 ** 32 - 
 
 /** @param {ItemDetails} item @returns {Content} */
 function conclusion({ kind, event, details, outcome }) {
-  const code = outcomeName(outcome);
+  const code = outcome.code;
   if (!event) return `This ${kind} item ended as ${code}.`;
   if (code === 'agent.applied') {
     const deed = details?.acknowledgement ? `acknowledged the rules of height ${number(details.acknowledgement.height)}` : 'enrolled';
@@ -40,7 +40,7 @@ function outcomeStep({ outcome, records }) {
   const rejected = !outcome.applied;
   const rejection = !outcome.is_final ? 'This copy was rejected' : 'Rejected';
   return stepItem(rejected ? 'failed' : null, rejected ? rejection : 'Applied',
-    h('p', {}, h('code', {}, outcomeName(outcome)), ': ', sentence(outcome.meaning ?? ''), rejected && outcome.remedy && ` ${outcome.remedy}`),
+    h('p', {}, h('code', {}, outcome.code), ': ', sentence(outcome.meaning ?? ''), rejected && outcome.remedy && ` ${outcome.remedy}`),
     records.map(effect));
 }
 
@@ -152,7 +152,7 @@ function experiment(chain, receipt, report, panel) {
     if (!again) return;
     replace(panel, proofPanel(again, chain.trust.proof === 'verified'));
     const verdict = proofState(again, chain.trust.proof === 'verified') === 'verified' ? 'verified' : 'unverified';
-    replace(status, `${copy} is ${again.ok ? verdict : `${isTooNew(again) ? 'unverified' : 'invalid'}: ${again.code}`}.`);
+    replace(status, `${copy} is ${again.ok ? verdict : `unproven: ${again.code}`}.`);
     restore.disabled = bytes === receipt;
     // A disabled button loses the focus.
     if (restore.disabled) flip.focus();

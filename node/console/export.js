@@ -1,6 +1,5 @@
 // Saves the events of a search as CSV or JSON lines, with the columns of `cybermesh event list`.
 
-import { outcomeName } from './badges.js';
 import { h, printable } from './dom.js';
 import { clock, plural, severityName } from './format.js';
 
@@ -18,7 +17,7 @@ const COLUMNS = ['time', 'producer', 'subject', 'severity', 'title', 'outcome', 
 function values({ id, event, outcome, time, height, producer_name }) {
   return [
     time, producer_name, event && `${event.entity_kind} ${event.entity_value}`, event && severityName(event.severity_id),
-    event?.title || event?.type, outcomeName(outcome), event?.correlation_id, id, event?.tenant, event?.type, event?.resource, event?.labels, height,
+    event?.title || event?.type, outcome.code, event?.correlation_id, id, event?.tenant, event?.type, event?.resource, event?.labels, height,
   ].map((value) => value ?? null);
 }
 

@@ -1,6 +1,6 @@
 // The table of events that the live page, the search, a case and a block share. The node reports its rows without proof.
 
-import { outcomeName, severity } from './badges.js';
+import { severity } from './badges.js';
 import { clipped, h } from './dom.js';
 import { clock, msOf, number, short } from './format.js';
 import { note, nowrap, tableAround, tableRow, toned } from './parts.js';
@@ -41,7 +41,7 @@ function countCell({ newest: { event, time }, first_ms, count }) {
 export function eventRow(repeats) {
   const { id, kind, event, outcome, time, producer_name } = repeats.newest;
   const name = clipped(event ? event.title || event.type : (kind ?? 'rejected event'));
-  const ending = outcomeName(outcome);
+  const ending = outcome.code;
   return tableRow(EVENT_COLUMNS, [
     nowrap(clock(time)),
     event?.severity_id ? severity(event.severity_id) : null,

@@ -12,7 +12,7 @@ import { healthPage } from './health.js';
 import { blockPage, casePage } from './items.js';
 import { livePage } from './live.js';
 import { overviewPage } from './overview.js';
-import { explanation, facts, isTooNew, lead, mark, toned } from './parts.js';
+import { explanation, facts, lead, mark, toned } from './parts.js';
 import { policiesPage } from './policies.js';
 import { parseRoute, search } from './routes.js';
 import { rulesPage } from './rules.js';
@@ -162,7 +162,7 @@ function showTrust() {
   const hash = pinned();
   /** @type {[string, string]} */
   let appearance = hash ? ['neutral', `genesis ${short(hash, 8)}`] : ['warning', 'no genesis hash pinned'];
-  if (state.trust?.failure) appearance = isTooNew(state.trust.failure) ? ['warning', 'too new'] : ['failed', 'different chain'];
+  if (state.trust?.failure) appearance = ['failed', state.trust.failure.code === 'genesis.other' ? 'different chain' : 'unproven'];
   else if (state.trust?.reason === 'no-verifier') appearance = ['warning', 'cannot verify'];
   else if (hash && state.trust?.proof === 'verified') appearance = ['ok', `pinned genesis ${short(hash, 8)}`];
   trustButton.className = `trust ${appearance[0]}`;
@@ -177,11 +177,10 @@ function notice(tone, title, ...content) {
 
 /** Returns the top of the form for a node whose genesis is refused. @param {Trust} trust @param {Failure} failure */
 function foreignNode({ pinned: hash, node_genesis }, failure) {
-  if (isTooNew(failure)) return [h('h1', {}, toned('warning', 'The genesis is too new for this console.')), explanation(failure)];
   const isOther = failure.code === 'genesis.other';
   const code = (/** @type {string | null} */ text) => text && h('code', {}, text);
   return [
-    h('h1', {}, toned('failed', isOther ? 'This node belongs to a different chain.' : 'The genesis of this node is invalid.')),
+    h('h1', {}, toned('failed', isOther ? 'This node belongs to a different chain.' : 'The genesis of this node is unproven.')),
     h('div', { 'data-proof': 'failed', 'data-code': failure.code }, explanation(isOther ? { ...failure, detail: '', remedy: '' } : failure)),
     facts([['Pinned hash', code(hash)], ['Hash of this node', code(node_genesis)], ['Hash of the link', state.linked !== node_genesis && code(state.linked)]]),
     state.linked && h('p', {}, state.linked === node_genesis && 'The link names the hash of this node. ', 'Use its hash only if you trust the link.'),

@@ -90,11 +90,6 @@ export function explanation({ code, meaning, detail, remedy }) {
   ];
 }
 
-/** Returns whether a proof needs a newer verifier. Such a proof is neither valid nor forged. @param {{code: string | null}} failure */
-export function isTooNew({ code }) {
-  return code === 'protocol.too_new';
-}
-
 /** Returns the box for a request that was refused. @param {Failure} failure */
 export function refusalBox(failure) {
   return h('div', { class: 'notice warning', 'data-code': failure.code }, explanation(failure));
@@ -102,7 +97,6 @@ export function refusalBox(failure) {
 
 /** Returns the box that stands in for a value with a failed proof. @param {Failure} failure */
 export function failedProof(failure) {
-  if (isTooNew(failure)) return refusalBox(failure);
   // The notice above each page already explains another genesis.
   const shown = failure.code === 'genesis.other' ? { ...failure, detail: '', remedy: '' } : failure;
   return h('div', { class: 'notice failed', 'data-proof': 'failed', 'data-code': failure.code }, explanation(shown));

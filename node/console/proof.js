@@ -2,7 +2,7 @@
 
 import { h, isolated } from './dom.js';
 import { clock, number, plural, short } from './format.js';
-import { explanation, failedProof, isTooNew, mark, toned } from './parts.js';
+import { explanation, failedProof, mark, toned } from './parts.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Lookup, ReceiptFacts, ReceiptReport, StageName } from './types.js' */
@@ -15,10 +15,10 @@ const STAGE_TITLES = {
   validators: 'Validators',
   genesis: 'Genesis',
 };
-/** The step of `docs/reference/wire.md` that decodes the receipt. */
+/** The step that decodes the receipt. */
 const DECODE_STEP = 2;
 /** The step that checks the signatures of the producer, if the verifier has the producer's keys. */
-const PRODUCER_STEP = 13;
+const PRODUCER_STEP = 11;
 /** The limit of an outcome that is not final. */
 export const COPY_REJECTED = 'This outcome concerns only this copy. Another copy may have been applied later.';
 export const RETIRED_KEYS = 'Unverified: the proof rests on retired keys';
@@ -31,7 +31,7 @@ export function lookedUp(found) {
 
 /** @param {ReceiptReport} report @param {boolean} trusted @returns {'verified' | 'unchecked' | 'failed'} */
 export function proofState(report, trusted) {
-  if (!report.ok) return isTooNew(report) ? 'unchecked' : 'failed';
+  if (!report.ok) return 'failed';
   return trusted && report.retired_epoch === null ? 'verified' : 'unchecked';
 }
 
@@ -57,7 +57,7 @@ function stageFacts(stage, report, trusted) {
       const item = event ? [isolated(event.type), ' about ', isolated(event.entity_kind), ' ', isolated(event.entity_value)] : `The ${report.kind} item`;
       const copy = !report.outcome.is_final && ` ${COPY_REJECTED}`;
       const payload = report.payload_left_out && ' The receipt leaves out the payload, and proves only its hash.';
-      return [line(item, ` ended as ${report.outcome.code}.`, copy, payload), h('p', { class: 'mono muted hash' }, `id ${report.item}`)];
+      return [line(item, ` ended as ${report.outcome.code}.`, copy, payload), report.item && h('p', { class: 'mono muted hash' }, `id ${report.item}`)];
     }
     case 'block': {
       const position = `The item is number ${number(report.index + 1)} of ${number(decision.items)} in block ${number(report.height)}`;
@@ -86,7 +86,7 @@ function stageFacts(stage, report, trusted) {
   }
 }
 
-/** Lists the steps of the specification. @param {ReceiptReport} report @param {boolean} verified */
+/** Lists the steps of the verifier. @param {ReceiptReport} report @param {boolean} verified */
 function stepList(report, verified) {
   const result = (/** @type {ReceiptReport['steps'][number]} */ { step, state, code }) => {
     if (state === 'failed') return toned('failed', `fails (${code})`);
@@ -104,16 +104,12 @@ function stepList(report, verified) {
  * @param {boolean} trusted False if the report refers to a genesis hash that the user has not named.
  */
 export function proofPanel(report, trusted) {
-  if (!report.ok && isTooNew(report)) {
-    return h('div', { class: 'stack', 'data-proof': 'unchecked', 'data-code': report.code },
-      h('p', {}, toned('warning', h('strong', {}, 'Too new: this receipt needs the page of a newer release'))), failedProof(report.failure));
-  }
   const undecodable = report.steps.some(({ step, state: reached }) => step === DECODE_STEP && reached === 'failed');
   const state = proofState(report, trusted);
   const verdict = {
     verified: toned('ok', h('strong', {}, 'Verified in this browser')),
     unchecked: toned('warning', h('strong', {}, trusted ? RETIRED_KEYS : 'Unverified: no genesis hash is pinned')),
-    failed: toned('failed', h('strong', {}, undecodable ? 'Invalid: this is not a receipt' : 'Invalid')),
+    failed: toned('failed', h('strong', {}, undecodable ? 'Unproven: this page cannot read the file as a receipt' : 'Unproven')),
   }[state];
   const stages = report.stages.map(({ stage, state: reached }) => {
     const title = STAGE_TITLES[stage];

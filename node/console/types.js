@@ -69,7 +69,7 @@
 /** @typedef {string|Failure|null} Lookup A text with its own proof. It is null if the node does not supply it. */
 
 /** @typedef {'passed'|'failed'|'not_reached'} StepState */
-/** @typedef {{step: number, name: string, state: StepState, code: string|null}} Step A step of `docs/reference/wire.md`, 1 to 14. */
+/** @typedef {{step: number, name: string, state: StepState, code: string|null}} Step A step of the verifier, 1 to 12. */
 /** @typedef {'outcome'|'block'|'decision'|'certificate'|'validators'|'genesis'} StageName */
 /** @typedef {{stage: StageName, state: StepState, code: string|null}} Stage A group of steps. */
 /**
@@ -77,7 +77,7 @@
  * @typedef {object} ReceiptFacts
  * @property {number|null} retired_epoch Not null if the proof rests on the retired keys of that epoch.
  * @property {string} kind
- * @property {string} item The item's id.
+ * @property {string|null} item The item's id, which an event always has.
  * @property {number} item_offset The offset of a byte in the middle of the item, in the receipt.
  * @property {Outcome} outcome
  * @property {Event|null} event For a redrive, the retried event.

@@ -42,7 +42,7 @@ function summary(states) {
   if (!worst) return toned('ok', states.length === 1 ? 'The receipt is verified.' : `All ${states.length} receipts are verified.`);
   const count = states.filter((state) => state === worst).length;
   const files = states.length === 1 ? 'The file is' : `${count} of ${plural(states.length, 'file')} ${count === 1 ? 'is' : 'are'}`;
-  return worst === 'failed' ? toned('failed', `${files} invalid.`) : toned('warning', `${files} unverified.`);
+  return worst === 'failed' ? toned('failed', `${files} unproven.`) : toned('warning', `${files} unverified.`);
 }
 
 /** @param {Verifier} verifier */

@@ -77,7 +77,7 @@ impl Producer {
     }
 
     /// Fills in the network, tenant, producer, sequence number and content hash.
-    pub(crate) fn complete(&mut self, event: Event) -> Event {
+    pub fn complete(&mut self, event: Event) -> Event {
         let seq = self.seq;
         self.seq = seq.saturating_add(1);
         Event {
@@ -92,7 +92,7 @@ impl Producer {
     }
 
     /// Signs encoded events as one bundle.
-    pub(crate) fn seal(&self, events: Vec<Vec<u8>>) -> Result<Vec<u8>, SignError> {
+    pub fn seal(&self, events: Vec<Vec<u8>>) -> Result<Vec<u8>, SignError> {
         let draft = draft_bundle(&self.keys, events);
         let message = draft.signing_bytes();
         let signatures = match self.signature_mode {

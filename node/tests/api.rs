@@ -41,7 +41,7 @@ async fn submitted_event_is_applied_with_receipt() {
     // The first node is unreachable, so the client sends the same bytes to the second node.
     let nodes = [endpoint_at("127.0.0.1:1"), endpoint];
     let sent = send(&Channels::default(), &nodes, chain, &event, TIMEOUT).await.unwrap();
-    assert_eq!((sent.proven.verified.outcome, sent.attempts), (Code::EventApplied, 2));
+    assert_eq!((sent.proven.verified.outcome.code(), sent.attempts), (Some(Code::EventApplied), 2));
     assert_eq!(sent.proven.item, event);
     let again = send(&Channels::default(), &nodes[1..], chain, &event, TIMEOUT).await.unwrap();
     assert_eq!(

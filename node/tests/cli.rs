@@ -5,7 +5,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use cybermesh_fixtures::bus::{Bus, saved};
 use cybermesh_fixtures::events::signed_events;
 use cybermesh_fixtures::scenario::Scenario;
 use cybermesh_proto::keys::Scheme;
@@ -92,7 +91,7 @@ fn new_keys_are_private_encrypted_and_never_overwritten() {
 fn every_role_gets_its_keys() {
     let home = Home::new();
     let created = home.json(&["keys", "create", "node.key", "--role", "validator"]);
-    assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65", "ML-DSA-44", "Ed25519"]));
+    assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65", "Ed25519"]));
     let created = home.json(&["keys", "create", "p.key", "--ml-dsa", "87"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-87"]));
     let created = home.json(&["keys", "create", "admin.key", "--role", "administrator"]);
@@ -302,36 +301,6 @@ fn memory_turns_an_old_receipt_into_one_that_rests_on_retired_keys() {
         home.fails(&["verify", "receipt", "new.cmr", "--genesis", &chain, "--memory", "epochs"]),
         (6, "receipt.memory".into())
     );
-}
-
-#[test]
-fn saved_records_verify_and_tampering_is_reported() {
-    let home = Home::new();
-    let bus = Bus::new(3, 0);
-    let chain = bus.chain.genesis.chain().to_string();
-    fs::write(home.path("genesis.cbor"), encode_canonical(bus.chain.genesis.genesis())).unwrap();
-    let (commits, others): (Vec<_>, Vec<_>) =
-        bus.published.iter().cloned().partition(|record| record.topic == "control.commits.v1");
-    fs::write(home.path("commits"), saved(&commits)).unwrap();
-    fs::write(home.path("others"), saved(&others)).unwrap();
-    let verify = ["verify", "records", "genesis.cbor", "others", "commits", "--genesis", &chain];
-    let complete = home.json(&verify);
-    assert_eq!((&complete["records"], &complete["height"]), (&12.into(), &3.into()), "{complete}");
-    fs::write(home.path("others"), saved(&others[1..])).unwrap();
-    let output = home.run(&[&["--output", "json"], &verify[..]].concat());
-    assert_eq!(output.status.code(), Some(6));
-    let found: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(found["findings"][0]["code"], "record.missing", "{found}");
-    assert_eq!(found["findings"][0]["record"], "1", "{found}");
-    fs::write(home.path("others"), saved(&others)).unwrap();
-    fs::write(home.path("commits"), saved(&commits[1..])).unwrap();
-    assert_eq!(home.run(&[&verify[..], &["--part"]].concat()).status.code(), Some(6));
-    let part = home.json(&[&verify[..], &["--part", "--accept-unchecked"]].concat());
-    assert!(part["result"].as_str().unwrap().starts_with("partly checked: 3 records"), "{part}");
-    let cut = saved(&others);
-    fs::write(home.path("others"), &cut[..cut.len() - 3]).unwrap();
-    assert_eq!(home.fails(&verify), (6, "wire.malformed".into()));
-    assert_eq!(home.fails(&["verify", "records", "others", "--genesis", &chain]).0, 2, "no genesis");
 }
 
 #[test]

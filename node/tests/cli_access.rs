@@ -294,6 +294,12 @@ fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
     cluster.denied(&format!("{check} rules --tenant acme"), "authz.deny.permission");
     cluster.denied("authz check user:corp/eve --permission events", "authz.deny.permission");
 
+    // A grant with types replaces the grant without them, and so narrows the rights.
+    cluster.change("authz grant group:corp/soc --role watcher --tenant acme --type Login.*");
+    let allowed = cluster.ok(&format!("{check} events --tenant acme --type Login.Fail.v1"));
+    assert_eq!(allowed["grant"], "group:corp/soc is watcher of tenant acme, clearance 0, type Login.*");
+    cluster.denied(&format!("{check} events --tenant acme --type Anomaly.Found.v1"), "authz.deny.limits");
+
     cluster.exits(5, &format!("authz revoke group:corp/soc --role watcher --tenant globex {TWO_KEYS}"));
     cluster.change("authz revoke group:corp/soc --role watcher");
     cluster.denied(&format!("{check} events"), "authz.deny.permission");

@@ -32,7 +32,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use cybermesh::produce::Producer;
 use cybermesh_e2e::launch;
-use cybermesh_executor::window::SPAN;
 use cybermesh_ingest::kafka::{Connection, Sender};
 use cybermesh_ingest::source::{Record, dead_letter};
 use cybermesh_keys::Signer as _;
@@ -252,6 +251,9 @@ fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer
     assert!(tried["redrives"][0]["because"].to_string().contains("authn.deny.revoked"), "{tried}");
 }
 
+/// The last number of the chunks that stream 7 skips.
+const JUMP: u64 = 1 << 40;
+
 fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut Producer) {
     let stream = format!("{}/7", producer.keys.key_list().kid());
     let mut send = |seq, subject| {
@@ -261,15 +263,20 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
             .send("ai.anomalies.v1", &Record { key: Some(vec![7]), value, ..Record::default() }, 0)
             .unwrap();
     };
-    // Number 1 stays unused, so the last event must wait for `gap_ms`. Its window then closes the gap.
-    dev.govern(&["gov", "propose", "change-parameters", "gap_ms=60000"]);
+    // The jump is applied at once, and fills the window. The next chunk waits for `gap_ms`, and then closes the gap.
+    dev.govern(&["gov", "propose", "change-parameters", "chunks_max=1", "gap_ms=60000"]);
     send(2, "198.51.100.3");
-    send(SPAN + 1, "198.51.100.3");
-    dev.until(&["dlq", "stats", "--code", "event.beyond_span"], |answer| answer["result"] == "1 dead letter");
-    let waited = dev.ask(&["dlq", "retry", "--all", "--code", "event.beyond_span", "--within", "180"]);
+    send(JUMP + 2, "198.51.100.3");
+    let wait = Wait::begin();
+    while dev.ask_with_exit(&["state", "show", "stream", &stream]).1["numbers"]["highest_seq"] != JUMP + 2 {
+        wait.pause(format_args!("the jump of {stream}"));
+    }
+    send(JUMP + CHUNK_SEQS + 1, "198.51.100.3");
+    dev.until(&["dlq", "stats", "--code", "event.window_full"], |answer| answer["result"] == "1 dead letter");
+    let waited = dev.ask(&["dlq", "retry", "--all", "--code", "event.window_full", "--within", "180"]);
     assert_eq!(
         dev.ask(&["state", "show", "stream", &stream])["numbers"]["highest_seq"],
-        SPAN + 1,
+        JUMP + CHUNK_SEQS + 1,
         "{waited}"
     );
     send(1, "198.51.100.4");
@@ -302,9 +309,9 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
     bundle_across_the_end_of_a_closed_gap_loses_no_event(dev, sender, producer);
 }
 
-/// Half a span and one chunk of stream 7 are closed, so a block applies only the second event.
+/// Stream 7 is closed up to [`JUMP`], so a block applies only the second event.
 fn bundle_across_the_end_of_a_closed_gap_loses_no_event(dev: &Dev, sender: &Sender, producer: &mut Producer) {
-    producer.seq = SPAN / 2 + CHUNK_SEQS;
+    producer.seq = JUMP;
     let events = ["198.51.100.20", "198.51.100.21"].map(|subject| Event { stream: 7, ..finding(subject, 0) });
     let value = Some(producer.sign_bundle(events).unwrap());
     sender.send("ai.anomalies.v1", &Record { key: Some(vec![7]), value, ..Record::default() }, 0).unwrap();

@@ -2,6 +2,7 @@
 
 mod forged_answers;
 mod forged_heights;
+mod forged_history;
 mod forged_lists;
 mod forged_loads;
 mod forged_rules;
@@ -13,15 +14,14 @@ use std::sync::{Arc, Mutex};
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::pb::node_server::{Node as Service, NodeServer};
-use cybermesh_client::{Channels, Client, ClientError, Cluster};
+use cybermesh_client::{Channels, Client, ClientError};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, Refusal};
-use cybermesh_service::Exit;
+use cybermesh_service::{Exit, Failure};
 use prost::Message;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
@@ -60,7 +60,7 @@ macro_rules! forward_calls {
     ($($call:ident: $request:ident => $reply:ident,)+) => {
         #[tonic::async_trait]
         impl Service for ForgingProxy {
-            type DecisionsStream = ReceiverStream<Result<pb::DecisionsReply, Status>>;
+            type DecisionsStream = tokio_stream::Once<Result<pb::DecisionsReply, Status>>;
             type AgentStateStream = Streaming<pb::AgentUpdate>;
             type AgentEventsStream = Streaming<pb::AgentUpdate>;
             type HeightsStream = Pages;
@@ -112,11 +112,14 @@ macro_rules! forward_calls {
                 self.node.clone().agent_events(request.into_inner()).await
             }
 
+            /// Forwards only the first page.
             async fn decisions(
                 &self,
-                _: Request<pb::DecisionsRequest>,
+                request: Request<pb::DecisionsRequest>,
             ) -> Result<Response<Self::DecisionsStream>, Status> {
-                Err(Status::unimplemented("unused in this test"))
+                let mut pages = self.node.clone().decisions(request.into_inner()).await?.into_inner();
+                let page = self.tamper(Response::new(pages.message().await?.unwrap()))?;
+                Ok(Response::new(tokio_stream::once(Ok(page.into_inner()))))
             }
 
             async fn load(
@@ -139,6 +142,8 @@ forward_calls! {
     subtree: SubtreeRequest => SubtreeReply,
     item: ItemRequest => ItemReply,
     audit_leaves: AuditLeavesRequest => AuditLeavesReply,
+    records: RecordsRequest => RecordsReply,
+    tiles: TilesRequest => TilesReply,
     node_log: NodeLogRequest => NodeLogReply,
     identity: IdentityRequest => IdentityReply,
 }
@@ -366,10 +371,9 @@ async fn dropped_swapped_or_altered_audit_leaves_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reply_of_a_newer_format_is_too_new_and_the_query_goes_to_the_next_node() {
+async fn reply_of_an_unknown_format_is_unproven() {
     let node = node_with_blocks();
-    let proxied = ProxiedClient::new(&node).await;
-    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    let mut proxied = ProxiedClient::new(&node).await;
     proxied.forge(|bytes| {
         if let Ok(mut reply) = pb::RowReply::decode(bytes.as_slice())
             && let Some(proven) = &mut reply.decision
@@ -378,22 +382,11 @@ async fn reply_of_a_newer_format_is_too_new_and_the_query_goes_to_the_next_node(
             *bytes = reply.encode_to_vec();
         }
     });
-    let ask = async |nodes| {
-        let (chain, channels) = (node.chain_id(), Channels::default());
-        let cluster = Cluster { chain, folder: ".".into(), nodes, brokers: Vec::new(), channels };
-        cluster
-            .query(async |mut client| {
-                Ok(client.row(keys::single(Space::Parameters), 0).await?.decision.height.get())
-            })
-            .await
+    let Err(error) = proxied.client.row(keys::single(Space::Parameters), 0).await else {
+        panic!("the reply was accepted")
     };
-    let newer = endpoint_at(&proxied.address);
-    let failure = ask(vec![newer.clone(), endpoint_at("127.0.0.1:1")]).await.unwrap_err();
-    assert_eq!(failure.exit, Exit::Unhealthy, "an unproven claim hides an outage: {failure}");
-    let failure = ask(vec![newer.clone()]).await.unwrap_err();
-    assert_eq!(failure.exit, Exit::TooNew, "{failure}");
-    assert!(failure.what.starts_with("too new") && failure.next_step().contains("newer"), "{failure:?}");
-    assert_eq!(ask(vec![newer, honest]).await.unwrap(), 3);
+    let failure = Failure::from(error);
+    assert!(failure.exit == Exit::VerificationFailed && failure.what.starts_with("unproven: "), "{failure}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cybermesh_engine::{EngineHandle, NodeState};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
-use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_server::api::http::{AnsweringNode, OPENAPI, bind, serve};
 use cybermesh_service::listen::ApiSettings;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -94,7 +94,10 @@ async fn every_documented_path_answers_with_the_members_of_its_schema() {
         let Some(schema) = methods.pointer("/get/responses/200/content/application~1json/schema") else {
             let is_stream = methods.pointer("/get/responses/200/content/text~1event-stream").is_some();
             let is_post = methods.pointer("/post/responses/201/content/application~1json").is_some();
-            assert!(is_stream || is_post || path == "/v1/genesis", "{path} does not describe its answer");
+            assert!(
+                is_stream || is_post || path.starts_with("/v1/genesis"),
+                "{path} does not describe its answer"
+            );
             continue;
         };
         let asked = path.replace("nodes/{id}", "nodes/acme%2Fa");
@@ -110,6 +113,16 @@ async fn every_documented_path_answers_with_the_members_of_its_schema() {
             "{asked}: {described:?}"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn head_of_the_genesis_is_served_as_raw_bytes() {
+    let mut node = Node::new();
+    node.decide(Vec::new());
+    let (address, _stop) = open(node.engine.clone()).await;
+    let answer = request(address, "GET /v1/genesis/head HTTP/1.0", b"", |_| false).await;
+    let head = encode_canonical(node.genesis.head());
+    assert_eq!(answer.split_once("\r\n\r\n").unwrap().1, String::from_utf8_lossy(&head));
 }
 
 /// Returns the names of the members that a schema describes.

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use cybermesh_proto::hash::sha256;
 use cybermesh_server::home::Home;
 use cybermesh_support::reserve_ports;
 use serde_json::Value;
@@ -91,8 +92,8 @@ fn card_with_any_altered_part_is_refused_by_name() {
         ("/node/port", 7500.into()),
         ("/signatures", Value::Array(Vec::new())),
     ];
-    let stolen = ["/keys", "/keys/keys/2", "/keys/keys/3", "/tls_request"].map(String::from);
-    let stolen = stolen.into_iter().chain((0..4).map(|index| format!("/signatures/{index}")));
+    let stolen = ["/keys", "/keys/keys/1", "/keys/keys/2", "/tls_request"].map(String::from);
+    let stolen = stolen.into_iter().chain((0..3).map(|index| format!("/signatures/{index}")));
     let stolen = stolen.map(|part| (other.pointer(&part).unwrap().clone(), part));
     for (value, part) in node.map(|(part, value)| (value, part.to_owned())).into_iter().chain(stolen) {
         let mut card = owners.card("node-4.card");
@@ -179,6 +180,23 @@ fn machine_refuses_a_folder_that_the_hash_or_its_keys_do_not_cover() {
     assert!(owners.is_first_boot("node-1"));
     owners
         .refuses(&install(&other_hash, "node-1").replace("chain/", "other/"), &["the home of another chain"]);
+}
+
+#[test]
+fn certificate_of_the_authority_does_not_reveal_the_salt_of_the_genesis() {
+    let owners = Owners::new(7400);
+    let salts = [("chain", "node-1"), ("other", "node-2")].map(|(folder, home)| {
+        let hash = owners.combine(CARDS, folder);
+        owners.json(&format!("card install {folder}/public --genesis {hash} --home {home}"));
+        let nonce = Home::open(&owners.path(home), &[]).unwrap().genesis.genesis().nonce.0;
+        let (salt, binding) = nonce.split_at(16);
+
+        let certificate = fs::read(owners.path(folder).join("public/ca.crt")).unwrap();
+        assert!(!sha256(&[certificate.as_slice()]).as_bytes().starts_with(salt));
+        assert!(sha256(&[salt, certificate.as_slice()]).as_bytes().starts_with(binding));
+        salt.to_vec()
+    });
+    assert_ne!(salts[0], salts[1]);
 }
 
 #[test]

@@ -78,11 +78,10 @@ fn another_genesis_is_refused_before_it_is_read() {
 }
 
 #[test]
-fn chain_of_another_protocol_version_is_refused() {
-    let expected = format!("the chain has protocol version 2, but this program supports {PROTOCOL_VERSION}");
-    let downgrade = |workspace: &Workspace| {
+fn chain_of_a_newer_protocol_version_is_refused() {
+    let upgrade = |workspace: &Workspace| {
         let mut genesis = workspace.cluster.genesis.genesis().clone();
-        genesis.protocol_version = 2;
+        genesis.protocol_version = PROTOCOL_VERSION + 1;
         let chain = genesis.chain().to_string();
         fs::write(workspace.home(1).join("genesis.cbor"), encode_canonical(&genesis)).unwrap();
         let config = workspace.home(1).join("config.toml");
@@ -93,9 +92,23 @@ fn chain_of_another_protocol_version_is_refused() {
         let peer = "node-1=127.0.0.1:7400";
         let join =
             ["init", "--join", file, "--genesis", &chain, "--dir", "new", "--open-keys", "--peer", peer];
-        assert_eq!(workspace.fails(&join, &[]).1, expected);
+        assert_eq!(workspace.fails(&join, &[]).2, "protocol.too_new");
     };
-    assert_eq!(failure_after(downgrade, &[]), (1, expected, "config.home".to_owned()));
+    let (exit, line, code) = failure_after(upgrade, &[]);
+    assert_eq!((exit, code.as_str()), (7, "protocol.too_new"));
+    assert!(line.starts_with("upgrade needed"), "{line}");
+}
+
+#[test]
+fn genesis_of_a_newer_format_asks_for_an_upgrade() {
+    let upgrade = |workspace: &Workspace| {
+        let mut genesis = workspace.cluster.genesis.genesis().clone();
+        genesis.version += 1;
+        fs::write(workspace.home(1).join("genesis.cbor"), encode_canonical(&genesis)).unwrap();
+    };
+    let (_, line, code) = failure_after(upgrade, &[]);
+    assert_eq!(code, "wire.version");
+    assert!(line.starts_with("upgrade needed"), "{line}");
 }
 
 #[test]

@@ -215,10 +215,10 @@ fn second_process_on_a_home_is_refused() {
 fn store_of_another_format_is_refused_before_any_change() {
     let node = Node::new();
     node.write_record(&mut node.home.stores().unwrap(), None);
-    fs::remove_file(node.data("payload/FORMAT")).unwrap();
+    fs::write(node.data("payload/FORMAT"), "31\nprotocol 40\n").unwrap();
     fs::remove_dir_all(node.data("state")).unwrap();
     let refused = node.refused();
-    assert!(refused.contains("has format 1") && refused.contains("data/payload away"), "{refused}");
+    assert!(refused.contains("has format 31") && refused.contains("protocol version 40"), "{refused}");
     assert!(!node.data("state").exists() && !node.data("lost").exists());
 }
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::common::Workspace;
 
 const NEWEST: &str = "CYBERMESH_TEST_PROTOCOL_MAX";
-const PROPOSE: &str = "gov propose upgrade 18 --reason test --out upgrade.gov";
+const PROPOSE: &str = "gov propose upgrade 2 --reason test --out upgrade.gov";
 const EVENT: &str = r#"{"type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "seq": 1,
     "entity_kind": "ip", "entity_value": "203.0.113.7", "severity_id": 4, "confidence_bp": 9000}"#;
 
@@ -42,12 +42,12 @@ impl Net {
     fn start(&self, node: u16, is_new: bool) -> Node {
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
         command.args(["start", "--home", &format!("net/node-{node}"), "--set", "storage.reserve_mib=256"]);
-        command.envs(is_new.then_some((NEWEST, "18"))).current_dir(self.workspace.folder.path());
+        command.envs(is_new.then_some((NEWEST, "2"))).current_dir(self.workspace.folder.path());
         Node(command.stderr(Stdio::null()).spawn().unwrap())
     }
 
     fn ask(&self, line: &str) -> Value {
-        self.ask_as("18", line)
+        self.ask_as("2", line)
     }
 
     /// Runs a command of the program with this newest version, and returns its result or its error.
@@ -87,40 +87,40 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     let [_first @ .., fourth] = [1, 2, 3, 4].map(|node| net.start(node, true));
     until("200 OK", || net.admin(1, "/readyz"));
     assert_eq!(net.ask("validators list")["epoch"], 0);
-    until("proposed: activate protocol version 18", || net.ask(PROPOSE));
+    until("proposed: activate protocol version 2", || net.ask(PROPOSE));
     let path = |name: &str| net.workspace.folder.path().join(name);
 
     // The chain learns of a node that has gone back.
     drop(fourth);
     let fourth = net.start(4, false);
-    let refused = until("version 18: node-4 (supports 17)", || net.ask(PROPOSE));
+    let refused = until("version 2: node-4 (supports 1)", || net.ask(PROPOSE));
     assert_eq!(refused["code"], "governance.upgrade_unsupported");
     let status = until("4 of 4 nodes ready", || net.ask("status"));
     let nodes = &status["nodes"];
-    assert!(status["protocol"] == 17 && nodes[0]["protocol_max"] == 18 && nodes[3]["protocol_max"] == 17);
+    assert!(status["protocol"] == 1 && nodes[0]["protocol_max"] == 2 && nodes[3]["protocol_max"] == 1);
     let build = nodes[3]["build"].as_str().unwrap();
     assert!(build.starts_with(concat!(env!("CARGO_PKG_VERSION"), "+")), "{build}");
     until(build, || net.ask("peers list --node node-1"));
 
     fs::remove_file(path("upgrade.gov")).unwrap();
     let forced = net.ask(&format!("{PROPOSE} --force"));
-    let risk = "no vote from node-4 (supports 17); the chain tolerates 0 further faults, counting liars";
+    let risk = "no vote from node-4 (supports 1); the chain tolerates 0 further faults, counting liars";
     assert_eq!(forced["afterwards"], risk);
     net.ask("gov sign upgrade.gov --key net/administrators/admin-1.key");
     net.ask("gov sign upgrade.gov --key net/administrators/admin-2.key");
     assert_eq!(net.ask("gov submit upgrade.gov")["outcome"], "governance.applied");
     let status = until("upgrade needed", || net.ask("status"));
-    assert!(status["protocol"] == 18 && status["nodes"][3]["linked"][2].is_string(), "{status}");
+    assert!(status["protocol"] == 2 && status["nodes"][3]["linked"][2].is_string(), "{status}");
     assert_eq!(net.ask(PROPOSE)["code"], "governance.upgrade_old");
     assert_eq!(net.ask("validators list --node node-4")["epoch"], 1);
     until("runbooks.md#upgradeneeded", || net.ask("doctor --home net/node-4"));
     until("\"epoch\":1", || net.ask("block show"));
 
-    // An old client says so, although the old node answers differently.
+    // An old client goes on, although the old node refuses its event.
     fs::write(path("event.json"), EVENT).unwrap();
     net.ask("event sign event.json --key net/producers/sensor.key --out event.bin");
-    assert_eq!(net.ask_as("17", "event send event.bin --within 3600")["code"], "protocol.too_new");
-    until("this program is too old", || net.ask_as("17", "status"));
+    assert_eq!(net.ask_as("1", "event send event.bin")["outcome"], "event.applied");
+    until("3 of 4 nodes ready", || net.ask_as("1", "status"));
 
     // The program is also too old for a snapshot.
     drop(fourth);
@@ -135,10 +135,14 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     drop(fourth);
     let _fourth = net.start(4, true);
     until("4 of 4 nodes ready", || net.ask("status"));
-    until("cybermesh_engine_protocol_version 18", || net.admin(4, "/metrics"));
+    until("cybermesh_engine_protocol_version 2", || net.admin(4, "/metrics"));
 
     net.ask("snapshot save backup.snapshot");
-    net.ask(&format!("recover backup.snapshot --genesis {}", status["chain"].as_str().unwrap()));
+    let arguments = format!("backup.snapshot --genesis {}", status["chain"].as_str().unwrap());
+    for command in ["snapshot verify", "recover"] {
+        assert_eq!(net.ask_as("1", &format!("{command} {arguments}"))["code"], "protocol.too_new");
+    }
+    net.ask(&format!("recover {arguments}"));
     let continued: Genesis = decode_canonical(&fs::read(path("genesis.new.cbor")).unwrap()).unwrap();
-    assert_eq!(continued.protocol_version, 18);
+    assert_eq!(continued.protocol_version, 2);
 }

@@ -27,7 +27,7 @@ const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/conformanc
 /// The variable that makes a debug build stand in for a later release.
 const NEWEST: &str = "CYBERMESH_TEST_PROTOCOL_MAX";
 /// The version for tests that has a migration.
-const LATER: u32 = 18;
+const LATER: u32 = 2;
 
 /// An unpacked chain, and the newest protocol version of the program that reads it.
 struct StoredChain {
@@ -152,7 +152,7 @@ fn stores_migrate_only_after_an_activation_and_keep_their_data() {
         chain.ask(&["rollback", "--home", "home"]);
         assert_eq!(format(), before, "only a start migrates");
         let log = start();
-        assert_eq!(format(), "10\nprotocol 18\n", "{log}");
+        assert_eq!(format(), "2\nprotocol 2\n", "{log}");
         let stores = home.stores().unwrap();
         expect_no_damage(&stores);
         support_in_this_thread(PROTOCOL_VERSION);

@@ -10,6 +10,7 @@ use core::fmt;
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use crate::event_type::{is_covered, is_type_pattern};
 use crate::limits::{EVENT_TEXT_MAX, NAME_BYTES_MAX};
 use crate::message::pb::control::v1 as pb;
 use crate::message::pb::event::v1::Event;
@@ -24,6 +25,8 @@ pub const ADMINISTRATOR: &str = "administrator";
 pub const PRINCIPAL_BYTES_MAX: usize = 256;
 /// A principal has at most 32 grants, because each request compares all of them.
 pub const GRANTS_MAX: usize = 32;
+/// A grant has at most 16 patterns of event types, because a node compares each event with all of them.
+const GRANT_TYPES_MAX: usize = 16;
 /// A principal has at most 4 API keys, enough for an overlap during a renewal.
 pub const API_KEYS_MAX: usize = 4;
 /// A chain has at most 256 roles, which bounds every walk along their inheritance.
@@ -35,6 +38,8 @@ pub const RIGHTS_CHANGES_MAX: usize = 256;
 
 /// The name of a principal. [`is_principal`] tells which names are valid.
 pub type PrincipalName = Text<PRINCIPAL_BYTES_MAX>;
+/// The patterns of event types in a grant. They mean the same as those of a producer's key.
+pub type GrantTypes = List<Text<EVENT_TEXT_MAX>, GRANT_TYPES_MAX>;
 
 /// Returns [`ALL_TENANTS`] as the name of a tenant.
 #[must_use]
@@ -97,6 +102,8 @@ pub struct Grant {
     pub device: Option<Text<EVENT_TEXT_MAX>>,
     /// The time in ms at which the grant ends, or `None` if it lasts.
     pub expires_ms: Option<u64>,
+    /// The patterns of the covered event types, strictly ascending. An empty list covers all types.
+    pub types: GrantTypes,
 }
 
 /// A principal of the genesis.
@@ -127,6 +134,8 @@ pub enum Label<'a> {
         layer: u32,
         /// The event's device, which may be empty.
         device: &'a str,
+        /// The event's type.
+        event_type: &'a str,
     },
     /// The object mixes the data of tenants, like the audit log.
     Mixed,
@@ -138,8 +147,8 @@ impl<'a> Label<'a> {
     /// Returns the label of an event.
     #[must_use]
     pub fn of(event: &'a Event) -> Self {
-        let Event { tenant, clearance, layer, device_id, .. } = event;
-        Self::Event { tenant, clearance: *clearance, layer: *layer, device: device_id }
+        let Event { tenant, clearance, layer, device_id, r#type, .. } = event;
+        Self::Event { tenant, clearance: *clearance, layer: *layer, device: device_id, event_type: r#type }
     }
 
     /// Returns the object's tenant: [`ALL_TENANTS`] if it mixes tenants, and nothing if it is common to all.
@@ -158,7 +167,8 @@ impl Grant {
     #[must_use]
     pub fn unlimited(role: Text<NAME_BYTES_MAX>) -> Self {
         let tenant = all_tenants();
-        Self { role, tenant, clearance: u32::MAX, layer: None, device: None, expires_ms: None }
+        let types = List::default();
+        Self { role, tenant, clearance: u32::MAX, layer: None, device: None, expires_ms: None, types }
     }
 
     /// Reads a grant of a transaction, or returns `None` if a field is invalid.
@@ -171,6 +181,7 @@ impl Grant {
             layer: grant.layer,
             device: if grant.device.is_empty() { None } else { Some(Text::new(&grant.device)?) },
             expires_ms: (grant.expires_at_ms != 0).then_some(grant.expires_at_ms),
+            types: List::new(grant.types.iter().map(|pattern| Text::new(pattern)).collect::<Option<_>>()?)?,
         };
         grant.is_valid().then_some(grant)
     }
@@ -181,6 +192,12 @@ impl Grant {
             && (self.tenant.as_str() == ALL_TENANTS || is_tenant(self.tenant.as_str()))
             && self.device.as_ref().is_none_or(|device| !device.as_str().is_empty())
             && self.expires_ms.is_none_or(|end| (1..=NUMBER_MAX).contains(&end))
+            && self.types.is_sorted_by(|a, b| a < b)
+            && self.patterns().all(is_type_pattern)
+    }
+
+    fn patterns(&self) -> impl Iterator<Item = &str> {
+        self.types.iter().map(Text::as_str)
     }
 
     /// Returns whether an object with this label lies within the limits. The caller checks role and expiry.
@@ -191,15 +208,20 @@ impl Grant {
         match label {
             Label::Common => true,
             Label::Tenant(tenant) => has_tenant(tenant),
-            Label::Event { tenant, clearance, layer, device } => {
+            Label::Event { tenant, clearance, layer, device, event_type } => {
                 has_tenant(tenant)
                     && clearance <= self.clearance
                     && self.layer.is_none_or(|highest| layer <= highest)
                     && self.device.as_ref().is_none_or(|only| only.as_str() == device)
+                    && (self.types.is_empty() || is_covered(self.patterns(), event_type))
             }
             Label::Mixed => has_all_tenants,
             Label::Everything => {
-                has_all_tenants && self.clearance == u32::MAX && self.layer.is_none() && self.device.is_none()
+                has_all_tenants
+                    && self.clearance == u32::MAX
+                    && self.layer.is_none()
+                    && self.device.is_none()
+                    && self.types.is_empty()
             }
         }
     }
@@ -214,6 +236,7 @@ impl From<&Grant> for pb::Grant {
             layer: grant.layer,
             device: grant.device.as_ref().map(|device| device.as_str().to_owned()).unwrap_or_default(),
             expires_at_ms: grant.expires_ms.unwrap_or_default(),
+            types: grant.patterns().map(str::to_owned).collect(),
         }
     }
 }
@@ -231,7 +254,7 @@ impl fmt::Display for Grant {
         if let Some(device) = &self.device {
             write!(out, ", device {device}")?;
         }
-        Ok(())
+        self.patterns().try_for_each(|pattern| write!(out, ", type {pattern}"))
     }
 }
 
@@ -316,4 +339,29 @@ pub(crate) fn api_keys_are_valid(principal: &str, hashes: &[Digest]) -> bool {
     (hashes.is_empty() || uses_api_keys(principal))
         && hashes.len() <= API_KEYS_MAX
         && hashes.is_sorted_by(|a, b| a < b)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_types(patterns: &[&str]) -> Grant {
+        let types = List::truncated(patterns.iter().map(|pattern| Text::new(pattern).unwrap()));
+        Grant { types, ..Grant::unlimited(Text::new("viewer").unwrap()) }
+    }
+
+    #[test]
+    fn grant_with_types_covers_only_these_types_and_never_everything() {
+        let types = ["Login.Fail.v1", "Login.Fail.v12", "Logins.Fail.v1", "Rule.Deny.v1", "Source.Report.v1"];
+        let events = types.map(|name| Event { r#type: name.into(), ..Event::default() });
+        for (grant, expected) in [
+            (of_types(&[]), [true; 5]),
+            (of_types(&["Login.Fail.v1"]), [true, false, false, false, false]),
+            (of_types(&["Login.*", "Rule.*"]), [true, true, false, true, false]),
+            (of_types(&["*"]), [true, true, true, false, true]),
+        ] {
+            assert_eq!(events.each_ref().map(|event| grant.covers(Label::of(event))), expected, "{grant}");
+            assert_eq!(grant.covers(Label::Everything), grant.types.is_empty(), "{grant}");
+        }
+    }
 }

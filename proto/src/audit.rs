@@ -55,7 +55,7 @@ pub struct RuleChange {
     pub action: u8,
     /// The scope that the rule binds.
     pub scope: Scope,
-    /// The origin of the rule: 2 a request, 3 a policy, 4 a list, 5 the offers of partners.
+    /// The origin of the rule: 1 a request, 2 a policy, 3 a list, 4 the offers of partners.
     pub origin: u8,
     /// The kind of change: 1 created or renewed, 2 lifted, 3 proposed, 4 no longer proposed.
     pub change: u8,
@@ -176,15 +176,15 @@ union!(AuditEntry {
     5 => Isolation(Isolation),
     6 => AnalystVerdict(AnalystVerdict),
     7 => Fault(ItemId),
-    10 => NodeLog(NodeLog),
-    11 => RulesLeftOut(RulesLeftOut),
-    12 => Agent(AgentChange),
+    8 => NodeLog(NodeLog),
+    9 => RulesLeftOut(RulesLeftOut),
+    10 => Agent(AgentChange),
 });
 
 /// A leaf of the audit log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct AuditLeaf {
-    /// The format version, which is 2.
+    /// The format version, which is 1.
     pub version: u16,
     /// The hash of the previous leaf, or zeros for the first leaf.
     pub previous: Digest,
@@ -200,7 +200,7 @@ pub struct AuditLeaf {
 
 impl AuditLeaf {
     /// The format version that this code writes and reads.
-    pub const VERSION: u16 = 2;
+    pub const VERSION: u16 = 1;
 
     /// The hash in the log.
     #[must_use]
@@ -239,7 +239,7 @@ impl AuditEntry {
             }
             Self::Rule(RuleChange { kind, value, action, scope, origin, change }) => {
                 let action = word(*action, &["deny", "allow", "quarantine", "suspend"]);
-                let origin = word(origin.saturating_sub(1), &["requested", "policy", "list", "shared"]);
+                let origin = word(*origin, &["requested", "policy", "list", "shared"]);
                 let change = word(*change, &["set", "lift", "propose", "end_pending"]);
                 (
                     "rule",

@@ -5,6 +5,8 @@
 
 use core::fmt;
 
+use crate::Refusal;
+
 /// The effect of a code on the transaction that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Class {
@@ -47,5 +49,68 @@ impl Code {
 impl fmt::Display for Code {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.name())
+    }
+}
+
+/// The number of a proven outcome, which a later version may have added.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Outcome(pub u16);
+
+impl Outcome {
+    /// Returns the outcome with this code.
+    #[must_use]
+    pub const fn of(code: Code) -> Self {
+        Self(code.number())
+    }
+
+    /// Returns the code, if this program knows the number as an outcome.
+    #[must_use]
+    pub fn code(self) -> Option<Code> {
+        Code::from_number(self.0).filter(|code| matches!(code.class(), Class::Final | Class::Author))
+    }
+
+    /// Returns whether the chain has accepted an event. An unknown outcome never counts as applied.
+    #[must_use]
+    pub fn is_applied(self) -> bool {
+        self.code().is_some_and(Code::is_applied)
+    }
+
+    /// Returns whether a client stops sending the item. It does so at an unknown outcome too.
+    #[must_use]
+    pub fn is_final(self) -> bool {
+        self.code().is_none_or(|code| code.class() == Class::Final)
+    }
+
+    /// Returns the next step for an item that was not applied.
+    #[must_use]
+    pub fn remedy(self) -> &'static str {
+        self.code().unwrap_or(Code::OutcomeUnknown).remedy()
+    }
+
+    /// Returns the error of a caller that needed `item` applied.
+    #[must_use]
+    pub fn refusal(self, item: &str) -> Refusal {
+        Refusal::new(self.code().unwrap_or(Code::OutcomeUnknown), format!("{item} ended with {self}"))
+    }
+
+    /// Explains the outcome.
+    #[must_use]
+    pub fn meaning(self) -> &'static str {
+        self.code().unwrap_or(Code::OutcomeUnknown).meaning()
+    }
+}
+
+impl PartialEq<Code> for Outcome {
+    fn eq(&self, code: &Code) -> bool {
+        self.0 == code.number()
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.code() {
+            Some(code) => code.fmt(formatter),
+            None => self.0.fmt(formatter),
+        }
     }
 }

@@ -55,6 +55,8 @@ domains! {
     KID = "cybermesh/kid/v1";
     /// Hash that identifies a chain.
     GENESIS = "cybermesh/genesis/v1";
+    /// Hash by which the head of a genesis covers the whole.
+    GENESIS_CONTENT = "cybermesh/genesis-content/v1";
     /// Hash of a block's header, which identifies the block.
     BLOCK = "cybermesh/block/v1";
     /// Hash of the statement that a QC certifies.

@@ -65,7 +65,7 @@ pub mod state_proof;
 pub mod state_range;
 pub mod wire;
 
-pub use code::{Class, Code};
+pub use code::{Class, Code, Outcome};
 pub use hash::Digest;
 pub use ids::{
     BatchId, BatchSeq, BlockId, ChainId, Count, DecisionHash, Epoch, Height, ItemId, Kid, TimeUs,

@@ -73,6 +73,9 @@ pub const CUSTODY_HOPS_MAX: usize = 16;
 /// A signer attaches at most one signature for each of the four algorithms.
 pub const SIGNATURES_MAX: usize = 4;
 
+/// A verifier reads at most 16 signatures of an event, which leaves room for later algorithms.
+pub const SIGNATURES_READ_MAX: usize = 16;
+
 /// The number of event type patterns of one key. A key that needs more should use a wildcard.
 pub const KEY_TYPES_MAX: usize = 64;
 

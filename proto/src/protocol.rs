@@ -23,10 +23,12 @@ pub struct Protocol {
     pub version: u32,
     /// The size of an agent's event in a batch.
     pub agent_event_bytes_max: usize,
-    /// The age from which an event is late, even if the parameter `max_age_ms` is higher.
-    pub late_after_ms_max: u64,
-    /// Whether the row of a log report keeps the size of the log.
-    pub keeps_log_size: bool,
+    /// The highest field number of an event in a batch.
+    pub event_field_max: u64,
+    /// The age at which a command expires at the latest, so that a higher `max_age_ms` revives none whose marker is gone.
+    pub command_age_ms_max: u64,
+    /// The lifetime of a marker. It outlasts every earlier command, even one that is dated ahead by the greatest `ahead_ms`.
+    pub marker_ms: u64,
     /// The longest validity of a governance transaction, in heights. The state keeps its id that long to detect replays.
     pub valid_heights_max: u64,
     /// The longest overlap of a key with its successor, in heights.
@@ -47,11 +49,12 @@ pub struct Protocol {
     pub pruned_max: usize,
 }
 
-const VERSION_17: Protocol = Protocol {
-    version: 17,
+const VERSION_1: Protocol = Protocol {
+    version: 1,
     agent_event_bytes_max: 16 * 1024,
-    late_after_ms_max: u64::MAX,
-    keeps_log_size: false,
+    event_field_max: 25,
+    command_age_ms_max: 60 * 60_000,
+    marker_ms: 121 * 60_000,
     valid_heights_max: 1_000_000,
     overlap_heights_max: 10_000_000,
     administrator_sets_max: 16,
@@ -65,12 +68,12 @@ const VERSION_17: Protocol = Protocol {
 
 impl Protocol {
     /// The table of the newest released version.
-    pub const RELEASED: Self = VERSION_17;
+    pub const RELEASED: Self = VERSION_1;
 
     /// Returns the table of a version, if this build has it.
     #[must_use]
     pub fn of(version: u32) -> Option<&'static Self> {
-        [&VERSION_17].into_iter().chain(for_tests::TABLES).find(|table| table.version == version)
+        [&VERSION_1].into_iter().chain(for_tests::TABLES).find(|table| table.version == version)
     }
 }
 
@@ -93,7 +96,7 @@ impl Supported {
     /// Returns the range from the first released version to `max`.
     #[must_use]
     pub const fn up_to(max: u32) -> Self {
-        Self { min: VERSION_17.version, max }
+        Self { min: VERSION_1.version, max }
     }
 
     /// Returns whether the range contains a version.
@@ -110,7 +113,7 @@ impl fmt::Display for Supported {
     }
 }
 
-/// Refuses a version above the range of this program. Its data may be true or false: the program cannot tell.
+/// Refuses a version above the range of this program. Nodes make this check, and verifiers of proofs do not.
 pub fn check_not_too_new(version: u32) -> Result<(), Refusal> {
     ensure(version <= Supported::by_this_program().max, Code::ProtocolTooNew, || {
         format!("protocol version {version} is too new for this program").into()
@@ -119,24 +122,27 @@ pub fn check_not_too_new(version: u32) -> Result<(), Refusal> {
 
 pub use for_tests::support_in_this_thread;
 
-/// Versions 18 and 19 exist only to test upgrades. A program supports them only on request.
+/// Versions 2 and 3 exist only to test upgrades. A program supports them only on request.
 #[cfg(any(debug_assertions, feature = "planted-faults"))]
 mod for_tests {
     use std::cell::Cell;
     use std::sync::LazyLock;
 
-    use super::{Protocol, VERSION_17};
+    use super::{Protocol, VERSION_1};
 
-    /// Changes a message, an effect and a row.
-    const VERSION_18: Protocol = Protocol {
-        version: 18,
+    /// Changes the valid events, an outcome and a row.
+    const VERSION_2: Protocol = Protocol {
+        version: 2,
         agent_event_bytes_max: 32 * 1024,
-        late_after_ms_max: 60_000,
-        keeps_log_size: true,
-        ..VERSION_17
+        event_field_max: 26,
+        command_age_ms_max: 240_000,
+        marker_ms: 65 * 60_000,
+        ..VERSION_1
     };
-    pub(super) const TABLES: &[Protocol] =
-        &[VERSION_18, Protocol { version: 19, late_after_ms_max: 20_000, ..VERSION_18 }];
+    pub(super) const TABLES: &[Protocol] = &[
+        VERSION_2,
+        Protocol { version: 3, command_age_ms_max: 120_000, marker_ms: 63 * 60_000, ..VERSION_2 },
+    ];
 
     #[allow(
         clippy::disallowed_methods,

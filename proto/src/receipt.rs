@@ -9,11 +9,12 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::consensus::{Decision, DecisionCertificate, EpochChange, Item, ItemKind, UNDECODABLE_TAG};
+use crate::consensus::{Decision, DecisionCertificate, EpochChange, Item, ItemKind};
 use crate::event::SignedEvent;
-use crate::limits::{EPOCH_CHANGES_MAX, GENESIS_BYTES_MAX, ITEM_BYTES_MAX, RECEIPT_BYTES_MAX};
+use crate::genesis::GenesisHead;
+use crate::limits::{EPOCH_CHANGES_MAX, ITEM_BYTES_MAX, RECEIPT_BYTES_MAX};
 use crate::merkle::{BlockTree, Path, leaf_hash, leaf_hash_of};
-use crate::wire::{Blob, Fixed, List, Wire, check_format, union};
+use crate::wire::{Fixed, List, Wire, check_format, union};
 use crate::{Count, Digest, Refusal, ValidatorIndex};
 
 /// A leaf of a block's transaction tree: one event of a bundle or another item, and its outcome.
@@ -55,7 +56,8 @@ union!(DecisionProof {
 });
 
 impl DecisionProof {
-    pub(crate) fn check_shape(&self) -> Result<(), Refusal> {
+    /// Checks the rules that need only the proof.
+    pub fn check_shape(&self) -> Result<(), Refusal> {
         match self {
             Self::Certificate(certificate) => certificate.check_shape(),
             Self::History(proof) => {
@@ -72,8 +74,8 @@ pub struct Receipt {
     /// The format version, which is 1.
     #[serde(deserialize_with = "crate::wire::read_format::<_, { Receipt::VERSION }>")]
     pub version: u16,
-    /// The canonical bytes of the genesis.
-    pub genesis: Blob<GENESIS_BYTES_MAX>,
+    /// The head of the genesis.
+    pub head: GenesisHead,
     /// The epoch changes of epochs 0, 1, … in order.
     pub epoch_changes: List<EpochChange, EPOCH_CHANGES_MAX>,
     /// The item and its outcome.
@@ -87,21 +89,16 @@ pub struct Receipt {
 }
 
 impl TxLeaf {
-    /// The tree of a block's transactions.
-    #[must_use]
-    pub fn tree(leaves: &[Self]) -> BlockTree {
-        BlockTree::of_hashes(&leaves.iter().map(Self::hash).collect::<Vec<_>>())
+    /// Returns the tree of a block's transactions.
+    pub fn tree(leaves: &[Self]) -> Result<BlockTree, Refusal> {
+        Ok(BlockTree::of_hashes(&leaves.iter().map(Self::hash).collect::<Result<Vec<_>, _>>()?))
     }
 
-    /// The hash of the leaf in that tree.
-    #[must_use]
-    pub fn hash(&self) -> Digest {
-        let Self { index, author, outcome, item } = self;
-        let Item::Event(bytes) = item else { return leaf_hash_of(self) };
-        match SignedEvent::decode_in_leaf(&bytes.share()) {
-            Ok(event) => Self::hash_of_event(*index, *author, *outcome, &event),
-            Err(_) => leaf_hash_of(&(index, author, outcome, (UNDECODABLE_TAG, bytes))),
-        }
+    /// Returns the hash of the leaf in that tree. An event with bad framing has none.
+    pub fn hash(&self) -> Result<Digest, Refusal> {
+        let Item::Event(bytes) = &self.item else { return Ok(leaf_hash_of(self)) };
+        let event = SignedEvent::read_in_leaf(&bytes.share())?;
+        Ok(Self::hash_of_event(self.index, self.author, self.outcome, &event))
     }
 
     /// Returns the hash of an event's leaf. The event's id, its nonce and the hash of its seal stand for its bytes.
@@ -143,6 +140,7 @@ impl Wire for Receipt {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         check_format(Self::NAME, self.version, Self::VERSION)?;
+        self.head.check_shape()?;
         self.epoch_changes.iter().try_for_each(Wire::check_shape)?;
         self.decision.check_shape()?;
         self.decision_proof.check_shape()

@@ -197,7 +197,8 @@ impl TiledLog {
     }
 
     /// Lists the open tiles, ascending by level. A level of full tiles has no entry.
-    fn spans(self, decision: &Decision) -> Vec<TileSpan> {
+    #[must_use]
+    pub fn spans(self, decision: &Decision) -> Vec<TileSpan> {
         let mut size = self.state(decision).size.get();
         let mut spans = Vec::new();
         for level in 0..8 {

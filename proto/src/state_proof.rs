@@ -210,7 +210,7 @@ impl Wire for EntryProof {
 /// A proof of the value or the absence of one key.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct StateProof {
-    /// The format version, which is 2.
+    /// The format version, which is 1.
     #[serde(deserialize_with = "crate::wire::read_format::<_, { StateProof::VERSION }>")]
     pub version: u16,
     /// The height of the proven state.
@@ -229,7 +229,7 @@ pub struct StateProof {
 
 impl StateProof {
     /// The format version that this code writes and reads.
-    pub const VERSION: u16 = 2;
+    pub const VERSION: u16 = 1;
 
     /// Computes the root that the proof leads to. The caller must compare the result with a trusted root.
     pub fn root(&self) -> Result<Digest, Refusal> {

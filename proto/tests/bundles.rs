@@ -4,6 +4,7 @@ use cybermesh_proto::consensus::{Batch, Item, ItemKind};
 use cybermesh_proto::event::{Bundle, BundleDraft, SignedEvent};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::message::pb::control::v1::{Migration, Redrive, SignedRedrive};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::receipt::TxLeaf;
@@ -62,7 +63,10 @@ fn every_event_of_every_size_travels_alone_with_the_seal_of_its_bundle() {
             assert_eq!(alone.encode(), transaction.bytes());
             assert_eq!(transaction.bundle().is_some(), count == 1, "a part is no bundle");
             let leaf = leaf(transaction);
-            assert_eq!(leaf.hash(), TxLeaf::hash_of_event(leaf.index, leaf.author, leaf.outcome, event));
+            assert_eq!(
+                leaf.hash().unwrap(),
+                TxLeaf::hash_of_event(leaf.index, leaf.author, leaf.outcome, event)
+            );
         }
         assert_eq!(item.transaction(bundle.events().len()), None);
     }
@@ -95,9 +99,15 @@ fn leaf_without_payload_keeps_its_hash_and_id_but_yields_no_event() {
     let whole = leaf(item(3, 1).transaction(1).unwrap());
     let stripped = whole.clone().without_payload();
     assert!(contains(whole.item.bytes(), b"payload 002") && !contains(stripped.item.bytes(), b"payload 002"));
-    assert_eq!(stripped.hash(), whole.hash());
-    assert_eq!(stripped.item.identity().unwrap(), whole.item.identity().unwrap());
+    assert_eq!(stripped.hash().unwrap(), whole.hash().unwrap());
+    assert_eq!(stripped.item.transaction_id().unwrap(), whole.item.identity().unwrap());
     assert!(whole.item.event().is_some() && stripped.item.event().is_none());
+}
+
+#[test]
+fn whole_bundle_or_noise_has_no_hash_in_a_leaf() {
+    assert!(leaf(item(3, 1)).hash().is_err());
+    assert!(leaf(ItemKind::Event.item(vec![0xff]).unwrap()).hash().is_err());
 }
 
 #[test]
@@ -128,4 +138,26 @@ fn events_of_a_bundle_are_charged_one_signature_together() {
     // The signature takes 104 bytes with its key id, its algorithm and the framing.
     let own = event(1).encoded_len() as u64 + 16;
     assert_eq!([charged(1), charged(8)], [own + 104, own + 13]);
+}
+
+#[test]
+fn decided_redrive_yields_an_event_that_admission_refuses() {
+    let title = "a\nb";
+    let origin = bundle_of([Event { title: title.into(), ..event(1) }], 1);
+    let redrive = Redrive { origin, ..Redrive::default() }.encode_to_vec();
+    let item =
+        ItemKind::Redrive.item(SignedRedrive { redrive, signatures: Vec::new() }.encode_to_vec()).unwrap();
+    assert!(item.identity().is_err() && item.transaction_id().is_ok());
+    assert_eq!(item.event().unwrap().event().title, title);
+}
+
+#[test]
+fn decided_redrive_yields_a_migration_that_admission_refuses() {
+    // The schema version does not rise.
+    let migration = Some(Migration { schema_version: 1, labels: Vec::new(), payload: b"new".to_vec() });
+    let origin = bundle_of([event(1)], 1);
+    let redrive = Redrive { origin, operator: vec![8; 32], migration, ..Redrive::default() }.encode_to_vec();
+    let item =
+        ItemKind::Redrive.item(SignedRedrive { redrive, signatures: Vec::new() }.encode_to_vec()).unwrap();
+    assert_eq!(item.event().unwrap().event().payload, "new");
 }

@@ -10,14 +10,14 @@ use cybermesh_proto::{Code, Protocol, Supported, limits};
 #[test]
 fn table_of_each_version_is_frozen() {
     for (version, hash) in [
-        (17, "3c0c65843b5f5a42fa68e7da4b2366722f35fd07d3c8c094a1122f71e18b1596"),
-        (18, "c7ef9c7e5a2a9874aab999be40d82a2e850053cae25d39df36fdbfdc42bce507"),
-        (19, "052ded7c0d85630f591da873b3d4eb3aafe3b0f15e0c13c5751d3c1871b53752"),
+        (1, "3a10741f0687e29088bff109d0280470c07bf27a49c98ee045895bee8984cfbb"),
+        (2, "1420cd0a76f70164ec3a9a8cdc4bdb341a2c8a41477e85cc822afa27d2b69e57"),
+        (3, "925106aeac8f2310737e5578c7199572444b37f50761b7912a26daababadb439"),
     ] {
         let table = format!("{:?}", Protocol::of(version).unwrap());
         assert_eq!(sha256(&[table.as_bytes()]).to_string(), hash, "{table}");
     }
-    assert_eq!([16, 20].map(Protocol::of), [None; 2]);
+    assert_eq!([0, 4].map(Protocol::of), [None; 2]);
 }
 
 macro_rules! pinned {
@@ -91,20 +91,20 @@ fn limits_of_all_versions_are_frozen() {
 
 #[test]
 fn program_supports_versions_for_tests_only_on_request() {
-    assert_eq!(Supported::by_this_program().to_string(), "17");
-    assert_eq!(check_not_too_new(18).unwrap_err().code, Code::ProtocolTooNew);
-    support_in_this_thread(18);
+    assert_eq!(Supported::by_this_program().to_string(), "1");
+    assert_eq!(check_not_too_new(2).unwrap_err().code, Code::ProtocolTooNew);
+    support_in_this_thread(2);
     let range = Supported::by_this_program();
-    assert_eq!(range.to_string(), "17 to 18");
-    assert_eq!([16, 17, 18, 19].map(|version| range.contains(version)), [false, true, true, false]);
-    assert_eq!([18, 19].map(|version| check_not_too_new(version).is_ok()), [true, false]);
-    support_in_this_thread(20);
-    assert_eq!(Supported::by_this_program().max, 17, "no table has version 20");
+    assert_eq!(range.to_string(), "1 to 2");
+    assert_eq!([0, 1, 2, 3].map(|version| range.contains(version)), [false, true, true, false]);
+    assert_eq!([2, 3].map(|version| check_not_too_new(version).is_ok()), [true, false]);
+    support_in_this_thread(4);
+    assert_eq!(Supported::by_this_program().max, 1, "no table has version 4");
 }
 
 #[test]
-fn text_is_malformed_and_only_an_array_can_be_too_new() {
+fn text_is_malformed_and_only_an_array_can_have_an_unknown_format() {
     let code = |bytes: &[u8]| decode_canonical::<Decision>(bytes).unwrap_err().code;
     assert_eq!(code(b"Dear auditor, all is well."), Code::WireMalformed);
-    assert_eq!(code(&[0x81, 3]), Code::ProtocolTooNew);
+    assert_eq!(code(&[0x81, 3]), Code::WireVersion);
 }

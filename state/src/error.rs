@@ -57,16 +57,6 @@ pub enum StateError {
         /// The actual value.
         found: String,
     },
-    /// The store is older than every format that this program reads. The store is unchanged.
-    #[error("the {store} has format {found}, but this program needs at least format {supported}")]
-    Format {
-        /// The name of the store.
-        store: &'static str,
-        /// The format of the store.
-        found: u32,
-        /// The oldest format that this program reads.
-        supported: u32,
-    },
     /// A newer program wrote the store. The store is unchanged.
     #[error(
         "the {store} has format {format}, which needs a program that supports protocol version {protocol}"
@@ -126,7 +116,6 @@ impl StateError {
         match self {
             Self::Poisoned { .. } | Self::Disk { .. } | Self::Damaged { .. } | Self::Tree(_) => true,
             Self::Mismatch { .. }
-            | Self::Format { .. }
             | Self::TooNew { .. }
             | Self::Full { .. }
             | Self::Missing { .. }

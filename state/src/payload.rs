@@ -37,7 +37,7 @@ use place::Place;
 
 const NAME: &str = "payload store";
 /// The layout version, which is the first byte of every key.
-const KEY_VERSION: u8 = 2;
+const KEY_VERSION: u8 = 1;
 /// One put is limited to 64 MiB, the size of four full blocks.
 const PUT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The store holds the newest 128 certificates, at most 10 MiB. A later certificate also proves the older heights.

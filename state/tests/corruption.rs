@@ -270,13 +270,11 @@ fn store_of_another_format_is_refused_unchanged() {
         assert!(contents().eq(before), "the refusal changed a file");
     };
     let (store, file) = ("state store", dir.path().join("FORMAT"));
-    assert_eq!(fs::read_to_string(&file).unwrap(), "9\nprotocol 17\n");
-    for (format, protocol) in [(10, 18), (31, 40)] {
+    assert_eq!(fs::read_to_string(&file).unwrap(), "1\nprotocol 1\n");
+    for (format, protocol) in [(2, 2), (31, 40)] {
         fs::write(&file, format!("{format}\nprotocol {protocol}\na later line\n")).unwrap();
         refused(StateError::TooNew { store, format, protocol });
     }
-    fs::write(&file, "8\n").unwrap();
-    refused(StateError::Format { store, found: 8, supported: 9 });
     fs::remove_file(&file).unwrap();
-    refused(StateError::Format { store, found: 1, supported: 9 });
+    assert!(matches!(dir.try_open().err(), Some(StateError::Disk { .. })));
 }

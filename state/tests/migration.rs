@@ -26,38 +26,38 @@ fn format(dir: &TestDir) -> String {
 #[test]
 fn program_without_the_active_version_migrates_nothing() {
     let dir = TestDir::new(5);
-    commit_under(&mut dir.open(), 18, 18);
+    commit_under(&mut dir.open(), 2, 2);
     dir.open();
-    assert_eq!(format(&dir), "9\nprotocol 17\n");
+    assert_eq!(format(&dir), "1\nprotocol 1\n");
 }
 
 #[test]
 fn store_migrates_once_after_the_activation_and_despite_a_full_disk() {
-    support_in_this_thread(18);
+    support_in_this_thread(2);
     let dir = TestDir::new(5);
     let marks = || dir.open().reader().count_rows("marks").unwrap();
     let before = marks();
     commit_blocks(&mut dir.open(), &SHAPE, 130);
     // No certificate may cover this result yet.
-    commit_under(&mut dir.open(), 17, 18);
-    assert_eq!((marks(), format(&dir).as_str()), (before, "9\nprotocol 17\n"));
+    commit_under(&mut dir.open(), 1, 2);
+    assert_eq!((marks(), format(&dir).as_str()), (before, "1\nprotocol 1\n"));
 
-    commit_under(&mut dir.open(), 18, 18);
+    commit_under(&mut dir.open(), 2, 2);
     StateStore::check(&dir.path(), &owner(), &memory()).unwrap();
     StateStore::open(&dir.path(), &owner(), &memory()).unwrap();
     let unfinished = dir.path().join("FORMAT.unfinished");
     std::os::unix::fs::symlink("/dev/full", &unfinished).unwrap();
     assert_eq!(dir.try_open().err(), Some(StateError::Full { store: "state store" }));
-    assert_eq!(format(&dir), "9\nprotocol 17\n");
+    assert_eq!(format(&dir), "1\nprotocol 1\n");
     fs::remove_file(unfinished).unwrap();
 
     // The migration writes one mark for each header, and its cursor.
-    assert_eq!((marks(), format(&dir).as_str()), (before + 132 + 1, "10\nprotocol 18\n"));
-    commit_under(&mut dir.open(), 18, 18);
+    assert_eq!((marks(), format(&dir).as_str()), (before + 132 + 1, "2\nprotocol 2\n"));
+    commit_under(&mut dir.open(), 2, 2);
     assert_eq!(marks(), before + 132 + 1, "the migration ran again");
-    support_in_this_thread(17);
+    support_in_this_thread(1);
     assert_eq!(
         dir.try_open().err(),
-        Some(StateError::TooNew { store: "state store", format: 10, protocol: 18 })
+        Some(StateError::TooNew { store: "state store", format: 2, protocol: 2 })
     );
 }

@@ -294,7 +294,7 @@ fn each_event_is_found_among_bundles_of_all_sizes_and_other_items() {
 }
 
 #[test]
-fn store_with_old_layout_is_refused_with_explanation() {
+fn store_with_later_layout_is_refused_by_its_format() {
     let (directory, store) = fresh();
     drop(store);
     let path = directory.path().join("payload");
@@ -306,11 +306,11 @@ fn store_with_old_layout_is_refused_with_explanation() {
     }
     db.drop_cf("epoch_changes").unwrap();
     drop(db);
-    std::fs::remove_file(path.join("FORMAT")).unwrap();
+    std::fs::write(path.join("FORMAT"), "31\nprotocol 40\n").unwrap();
 
     let checked = PayloadStore::check(&path, &owner(), &memory());
     let opened = PayloadStore::open(&path, &owner(), &memory()).map(drop);
     for result in [checked, opened] {
-        assert!(matches!(result, Err(StateError::Format { .. })), "{result:?}");
+        assert!(matches!(result, Err(StateError::TooNew { .. })), "{result:?}");
     }
 }

@@ -204,7 +204,7 @@ fn receipt_and_record_proofs_verify() {
         let (height, decision) = (block.header.height, &block.decision);
         for index in 0..u32::try_from(block.batch.header.count.get()).unwrap() {
             let found = store.reader().tx_proof(height, index, load).unwrap().unwrap();
-            let (hash, size) = (found.leaf.hash(), decision.tx.size.get());
+            let (hash, size) = (found.leaf.hash().unwrap(), decision.tx.size.get());
             verify_inclusion(&hash, index.into(), size, &found.path, &decision.tx.root).unwrap();
         }
         let transactions = store.reader().transactions(height, load).unwrap();

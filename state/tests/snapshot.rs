@@ -218,6 +218,6 @@ fn continued_chain_keeps_the_rows_and_derives_its_salts_from_the_old_secret() {
     assert_eq!(state.tree().root(), root);
     assert_eq!(all_rows(&state), rows);
     let secret: Secret = read(&source.state, &keys::single(Space::Secret)).unwrap().unwrap();
-    assert_ne!(secret, Secret::FIRST);
+    assert_ne!(secret, Secret::ZERO);
     assert!(state.tree().entries().all(|(id, entry)| entry.salt == secret.salt(Height::ZERO, id)));
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_model::view::View as _;
-use cybermesh_proto::merkle::{leaf_hash, verify_consistency, verify_inclusion};
+use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Height, ItemId};
 use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
@@ -110,13 +110,8 @@ fn every_log_proves_every_leaf_at_every_size() {
             let path = reader.inclusion(Log::Audit, index as u64, size as u64).unwrap().unwrap();
             verify_inclusion(&leaf_hash(&leaves[index]), index as u64, size as u64, &path, root).unwrap();
         }
-        for old in (0..=size).step_by(29) {
-            let path = reader.consistency(Log::Audit, old as u64, size as u64).unwrap().unwrap();
-            verify_consistency((old as u64, &roots[old]), (size as u64, root), &path).unwrap();
-        }
     }
     assert_eq!(reader.inclusion(Log::Audit, 5, 5).unwrap(), None);
-    assert_eq!(reader.consistency(Log::Audit, 6, 5).unwrap(), None);
     assert!(reader.inclusion(Log::Audit, 5, 721).is_err());
 }
 
@@ -194,7 +189,7 @@ fn final_outcome_is_listed_before_earlier_attempts() {
     };
     for height in 1..=20_u64 {
         let newest: Vec<_> = (1..=height).rev().take(16).collect();
-        assert_eq!(again(Code::EventBeyondSpan), newest, "the newest attempt comes first");
+        assert_eq!(again(Code::EventWindowFull), newest, "the newest attempt comes first");
     }
     assert_eq!(again(Code::EventApplied)[..2], [21, 20]);
     assert_eq!(again(Code::EventSeqUsed)[..3], [21, 22, 20], "a duplicate sorts after the applied original");
@@ -228,7 +223,8 @@ fn receipts_are_rebuilt_from_batches_and_outcomes() {
         let proof = store.reader().tx_proof(height, index, load).unwrap().unwrap();
         let tx = proof.decision.tx;
         assert_eq!(proof.leaf.outcome, block.applied.items[index as usize].outcome);
-        verify_inclusion(&proof.leaf.hash(), u64::from(index), tx.size.get(), &proof.path, &tx.root).unwrap();
+        verify_inclusion(&proof.leaf.hash().unwrap(), u64::from(index), tx.size.get(), &proof.path, &tx.root)
+            .unwrap();
     }
     assert_eq!(store.reader().tx_proof(height, 40, load).unwrap(), None);
     let missing = store.reader().tx_proof(height, 0, |_| Ok(None));

@@ -19,26 +19,21 @@ from importlib.machinery import PathFinder, SourceFileLoader
 
 from cryptography.exceptions import InvalidSignature
 
-MODULES = """access agents announced bundle cbor certificates consensus ed25519 epochs events event_rules genesis keys logs messages
-payload peers protobuf receipt records saved schema signatures state state_range statements transactions
-trees""".split()
+MODULES = """announced bundle cbor certificates consensus ed25519 epochs events event_rules genesis keys messages outbox
+protobuf receipt records schema state trees""".split()
 # These functions encode, sign, compute or pause a live consumer, and validate no input.
 SKIPPED = {"_head", "new", "of", "sign_bundle", "has_capacity", "mark_pending", "waits_below", "_decode", "_is_neutral"}
-CHECK = re.compile(r"check|verify|_form$|_signatures$|^(as_code|halves|validator|rule|learn)$")
+CHECK = re.compile(r"check|verify|^(as_code|learn)$")
 BOUNDED = {"Number", "Choice", "Blob", "Text", "ListOf"}
 # Wrong readings of the specification, by function: an expression and its replacement.
 MISTAKES = {
     "events._producer_half_is_valid": [("ed25519.is_valid_zip215", "ed25519.is_valid_strict")],
     "events.statement": [("count.to_bytes(2, 'big')", "b''")],
-    "keys.signature_is_valid": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
-    "certificates.Committee.check_signature": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
-    "keys.check_ml_dsa_key": [("VALUES_MIN", "127"), ("VALUES_MIN", "129"), ("min", "max")],
-    "consensus.ValidatorSet.check": [("HYBRID_VALIDATORS_MAX", "VALIDATORS_MAX")],
+    "certificates.Committee._check_signature": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
     "receipt._check_producer": [("ED25519_ALONE", "1")],
     "epochs.KnownEpochs.__init__": [("one.encoded() == other.encoded()", "one.decision == other.decision")],
-    "protobuf._in_range": [("1 << 32", "U64"), ("2", "U64")],
-    "saved._SavedCheck.note_link": [("outbox.previous", "previous")],
-    "peers.Pair.check_shape": [("one.statement.chain", "0"), ("one.statement.epoch", "0")],
+    "protobuf._convert": [("2 ** 32", "U64")],
+    "receipt.verify_receipt": [("known.rests_on_retired_keys(top)", "known.has_ended(top.epoch)")],
 }
 
 

@@ -18,7 +18,7 @@ sys.meta_path.insert(0, Loader)
 
 from cybermesh import ed25519, mldsa
 from run_vectors import HERE, VECTORS, disagreement, resolve
-from vector_suites import SUITES
+from vector_suites import SUITES, concerns_the_kit
 
 
 def cases():
@@ -27,7 +27,8 @@ def cases():
         earlier = {}
         for raw in json.loads((VECTORS / f"{name}.json").read_text(encoding="utf-8"))["cases"]:
             earlier[raw["name"]] = {field: resolve(value, field, earlier) for field, value in raw.items()}
-            yield suite, earlier[raw["name"]]
+            if concerns_the_kit(name, earlier[raw["name"]]):
+                yield suite, earlier[raw["name"]]
 
 
 def failure(suite, case):

@@ -1,4 +1,4 @@
-"""Runs every test vector of a directory, and the kit's own small checks.
+"""Runs the test vectors of a directory that concern the kit, and the kit's own small checks.
 
     python run_vectors.py [DIR]
 
@@ -18,9 +18,8 @@ from pathlib import Path
 
 import cybermesh
 import self_test
-from cybermesh.limits import PROTOCOL_VERSION
 from cybermesh.outcomes import OUTCOMES
-from vector_suites import SUITES
+from vector_suites import OF_NODES, SUITES, concerns_the_kit
 
 HERE = Path(__file__).resolve().parent
 PROTO = HERE.parents[1] / "proto"
@@ -36,7 +35,7 @@ def main() -> int:
     report = Report()
     report.run("self test", self_test.failures())
     report.run("codes", code_failures(PROTO / "codes.toml"))
-    files = sorted(directory.glob("*.json"))
+    files = [file for file in sorted(directory.glob("*.json")) if file.stem not in OF_NODES]
     for file in files:
         report.run(file.stem, vector_failures(file))
     report.run("missing", [(name, "no vector of this suite") for name in missing(directory, files)])
@@ -77,14 +76,13 @@ def vector_failures(file: Path):
     if suite is None or content["suite"] != file.stem or not content.get("cases"):
         yield file.name, "no vectors of a known suite"
         return
-    if content["protocol_version"] != PROTOCOL_VERSION:
-        yield file.name, "wrong protocol version"
-        return
     for raw in content["cases"]:
         case = {field: resolve(value, field, earlier) for field, value in raw.items()}
         if case["name"] in earlier:
             yield case["name"], "duplicate case name"
         earlier[case["name"]] = case
+        if not concerns_the_kit(file.stem, case):
+            continue
         try:
             answer = suite(case)
         except Exception as error:  # A crash is a disagreement like any other: no input may crash a verifier.
@@ -124,7 +122,7 @@ def code_failures(table: Path):
     groups = {name.split(".")[0] for name in names}
     for file in sorted(Path(cybermesh.__file__).parent.glob("*.py")):
         for name in sorted(set(CODE.findall(file.read_text(encoding="utf-8")))):
-            # A literal counts as a code only if its prefix is a code group, which excludes `custody.kid`.
+            # A literal counts as a code only if its prefix is a code group, which excludes `custody.note`.
             if name in names:
                 yield f"{file.name} {name}", None
             elif name.split(".")[0] in groups and not name.endswith(".cbor"):

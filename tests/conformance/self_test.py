@@ -1,7 +1,6 @@
 """Self-tests of the kit: RFC 8032 vectors, a comparison with `cryptography`, event files, payloads and stream failover."""
 
 import json
-import re
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import islice
@@ -12,20 +11,17 @@ from urllib.error import HTTPError
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+import later_versions
 import payloads
 from cybermesh import ed25519, hashes, mldsa, trees
 from cybermesh.event_json import event_from_fields
 from cybermesh.keyring import from_seeds
-from cybermesh.messages import CONTROL_RECORD, EVENT, RULE_RECORD, SUBJECT
-from cybermesh.protobuf import decode, encode
+from cybermesh.messages import EVENT
+from cybermesh.protobuf import encode
 from cybermesh.refusal import Refusal
-from cybermesh.rules import RuleRow
-from cybermesh.schema import decode_canonical
 from cybermesh.streams import follow_stream
 from cybermesh.tokens import token_headers
-from cybermesh.winner import matches, ranked
 
-ROOT = next(folder for folder in Path(__file__).resolve().parents if (folder / "Cargo.lock").exists())
 
 # RFC 8032, section 7.1: secret key, public key, message, signature.
 RFC_8032 = [
@@ -56,7 +52,7 @@ RFC_8032 = [
 def failures():
     """Yields the name of each check with its failure, or None."""
     yield from _event_files()
-    yield from _winners()
+    yield from later_versions.failures()
     yield from payloads.failures()
     for number, vector in enumerate(RFC_8032, 1):
         yield f"RFC 8032 test {number}", _rfc_8032(*(bytes.fromhex(part) for part in vector))
@@ -64,7 +60,6 @@ def failures():
         yield f"against the library, key {number}", _against_library(hashes.sha256(bytes([number])))
     for algorithm in mldsa.LEVELS:
         yield f"ML-DSA, algorithm {algorithm}", _ml_dsa(algorithm)
-    yield "the row of a rule gives its record", _row_and_record()
     yield "a hybrid key set", _key_set()
     yield "a stream that breaks", _stream()
     yield "a stream with a token", _stream_with_token()
@@ -75,7 +70,6 @@ def failures():
     root = trees.node_hash(left, right)
     yield "an empty leaf hash and root", _wrong_length(trees.verify_inclusion, b"", 0, 1, [], b"")
     yield "an empty leaf hash, a long step", _wrong_length(trees.verify_inclusion, b"", 0, 2, [left + right], root)
-    yield "an empty old root", _wrong_length(trees.verify_consistency, 1, b"", 2, root, [left + right])
 
 
 def _wrong_length(check, *arguments):
@@ -188,8 +182,6 @@ def _rfc_8032(secret: bytes, key: bytes, message: bytes, signature: bytes):
 def _against_library(seed: bytes):
     private = Ed25519PrivateKey.from_private_bytes(seed)
     key, signature = private.public_key().public_bytes_raw(), private.sign(seed)
-    if not ed25519.key_is_valid(key):
-        return "a valid key was refused"
     # For an honest key, both rules must agree with the library on signatures with one flipped bit.
     for at in range(0, 64, 9):
         altered = bytearray(signature)
@@ -239,32 +231,6 @@ def _key_set():
         mldsa.is_valid(3, keys.key_list.key(3), b"message", second),
     ]
     return None if all(both) else "a signature of the hybrid key set is invalid"
-
-
-def _winners():
-    """Runs the cases that also test the executor's ranking of rules."""
-    vectors = json.loads((ROOT / "executor/tests/winner.json").read_text(encoding="utf-8"))
-    for case in vectors["cases"]:
-        rules = [_rule(**vectors["base"] | changes) for changes in case["rules"]]
-        found = [rules.index(rule) for rule in ranked(rules, case["tenant"], vectors["now_ms"])]
-        yield case["name"], None if found == case["ranked"] else f"found {found}"
-    for case in vectors["matches"]:
-        subject = vectors["base"] | case["subject"]
-        found = matches(_rule(**vectors["base"] | case["rule"]), subject["kind"], subject["value"])
-        yield f"the rule {case['rule']} and {subject['value']}", None if found == case["matches"] else f"found {found}"
-
-
-def _row_and_record():
-    cases = json.loads((ROOT / "proto/vectors/saved.json").read_text(encoding="utf-8"))["cases"]
-    size, rest = re.search(rb"control\.policy\.v1 0 0 (\d+)\n(.*)", bytes.fromhex(cases[0]["bytes"]), re.DOTALL).groups()
-    record = decode(RULE_RECORD, decode(CONTROL_RECORD, rest[: int(size)]).leaf.value)
-    found = decode_canonical(RuleRow, record.row_value).as_record(record.row_key)
-    found.nonce = record.nonce
-    return None if found == record and found.cause is not None else f"found {found}"
-
-
-def _rule(kind: str, value: str, **fields):
-    return RULE_RECORD.new(subject=SUBJECT.new(kind=kind, value=value), **fields)
 
 
 def _event_files():

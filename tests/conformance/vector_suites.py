@@ -4,31 +4,43 @@ An answer is a dictionary of fields, such as `expect`, an id or a root. The runn
 case. Byte fields are hex, as in the files.
 """
 
-import io
-
-from cybermesh import agents, cbor, ed25519, hashes, mldsa, trees
+from cybermesh import cbor, ed25519, hashes, mldsa, trees
+from cybermesh.announced import decode_value
 from cybermesh.bundle import Bundle
-from cybermesh.certificates import Committee, check
-from cybermesh.consensus import Decision, ValidatorSet
-from cybermesh.epochs import read_memory
+from cybermesh.certificates import Committee
+from cybermesh.consensus import Decision, DecisionCertificate, EpochChange, Validator, ValidatorSet
+from cybermesh.epochs import EpochMemory, KnownEpochs, read_memory
 from cybermesh.events import SignedEvent
-from cybermesh.genesis import open_genesis
-from cybermesh.keys import ED25519, KeyList, check_ed25519_key, check_ml_dsa_key
-from cybermesh.logs import are_linked
-from cybermesh.messages import EVENT, SIGNED_EVENT
+from cybermesh.genesis import Genesis, GenesisHead, open_genesis
+from cybermesh.keys import KeyList
+from cybermesh.messages import SIGNED_EVENT
+from cybermesh.outbox import check_in_outbox, record_from_bytes
 from cybermesh.protobuf import decode, encode
-from cybermesh.receipt import Receipt, verify_receipt
-from cybermesh.records import RecordVerifier
-from cybermesh.refusal import Refusal
-from cybermesh.saved import check_saved, read_saved
+from cybermesh.receipt import CERTIFICATE, HISTORY, HistoryProof, Receipt, TxLeaf, prove, verify_receipt
+from cybermesh.records import COMMITS, EPOCHS, CommitsRecord, OutboxHeads, RecordVerifier
+from cybermesh.refusal import Refusal, ensure
 from cybermesh.schema import decode_canonical
 from cybermesh.state import EntryProof, StateProof, SubtreeList, check_state, inner_hash, leaf_hash
-from cybermesh.state_range import StateRange, check_range
-from cybermesh.transactions import SignedGovernance, SignedRedrive, check_record, record_from_bytes
-from cybermesh.wire_types import WIRE_TYPES
-from snapshot_parts import PartPiece, check_parts
 
+# The suites of rules that only nodes apply.
+OF_NODES = {"agent", "consistency", "governance", "key", "log", "login", "part", "range", "redrive"}
+WIRE_TYPES = {
+    kind.NAME: kind
+    for kind in (
+        *(GenesisHead, Validator, ValidatorSet, Decision, DecisionCertificate, EpochChange, EpochMemory),
+        *(KeyList, TxLeaf, Receipt, OutboxHeads, CommitsRecord, StateProof, EntryProof),
+    )
+}
 LEVELS = {"ml-dsa-44": 2, "ml-dsa-65": 3, "ml-dsa-87": 4}
+
+
+def concerns_the_kit(suite: str, case) -> bool:
+    """Leaves out the messages that only nodes read, the rules of a genesis, and the safety of a validator set."""
+    if suite == "genesis":
+        return case["expect"] in ("ok", "genesis.other")
+    if suite == "certificate" and case["expect"].startswith(("key.", "validator_set.")):
+        return False
+    return suite not in ("encoding", "certificate") or case["type"] in WIRE_TYPES
 
 
 def hexes(items):
@@ -50,9 +62,7 @@ def _key_list(text: str) -> KeyList:
 
 def hash_case(case) -> dict:
     data, domain = bytes.fromhex(case["input"]), case["domain"]
-    known = domain if domain in hashes.DOMAINS else "a domain that the kit does not know"
     return {
-        "domain": known,
         "tagged": hashes.tagged(domain, data).hex(),
         "pae": hashes.pae(domain, data).hex(),
     }
@@ -76,16 +86,10 @@ def signature(case) -> dict:
     return {"valid": rule(key, message, signed)}
 
 
-def key(case) -> dict:
-    check_key = check_ed25519_key if case["algorithm"] == ED25519 else check_ml_dsa_key
-    return {"sound": expect(lambda: check_key(bytes.fromhex(case["key"])))["expect"] == "ok"}
-
-
 def key_list(case) -> dict:
     def action():
         found = _key_list(case["bytes"])
-        registration = expect(found.check_for_registration)["expect"]
-        return {"kid": found.kid().hex(), "registration": registration}
+        return {"kid": found.kid().hex()}
 
     return expect(action)
 
@@ -99,23 +103,13 @@ def inclusion(case) -> dict:
     return expect(trees.verify_inclusion, leaf, case["index"], case["size"], hexes(case["path"]), root)
 
 
-def consistency(case) -> dict:
-    old, new = hexes([case["old_root"], case["new_root"]])
-    return expect(trees.verify_consistency, case["old_size"], old, case["new_size"], new, hexes(case["path"]))
-
-
 def event(case) -> dict:
-    answer = {}
-
     def action():
         signed = SignedEvent.decode(bytes.fromhex(case["bytes"]))
-        if case.get("custody") is not None:
-            holders = {one.kid(): one for one in map(_key_list, case["custody"])}
-            answer["custody_expect"] = expect(signed.check_custody, holders)["expect"]
         signed.seal.verify(_key_list(case["key_list"]), case["demand"])
-        return {"id": signed.id().hex()}
+        return {"id": signed.event.id.hex()}
 
-    return {**expect(action), **answer}
+    return expect(action)
 
 
 def bundle(case) -> dict:
@@ -124,52 +118,31 @@ def bundle(case) -> dict:
         found.seal.verify(_key_list(case["key_list"]), case["demand"])
     except Refusal as refusal:
         return {"expect": refusal.code, "event": refusal.event}
-    ids, signed = [one.id().hex() for one in found.events], [hashes.sha256(one).hex() for one in found.signed_events()]
-    return {"expect": "ok", "id": found.id().hex(), "seal": found.seal.hash().hex(), "ids": ids, "signed": signed}
+    ids = [signed.event.id.hex() for signed in found.events]
+    return {"expect": "ok", "id": found.id().hex(), "seal": found.seal.hash().hex(), "ids": ids}
 
 
 def certificate(case) -> dict:
-    chain, members, block = hexes(
-        [case["committee_chain"], case["committee_set"], case["committee_root_block"]]
-    )
+    chain, members, data = hexes([case["committee_chain"], case["committee_set"], case["bytes"]])
     committee = Committee(
         chain,
         case["committee_epoch"],
         case["committee_scheme"],
         decode_canonical(ValidatorSet, members),
         case["committee_root_height"],
-        block,
         case["committee_protocol"],
     )
-    return expect(
-        lambda: check(decode_canonical(WIRE_TYPES[case["type"]], bytes.fromhex(case["bytes"])), committee)
-    )
+
+    def action():
+        check = committee.follow if case["type"] == EpochChange.NAME else committee.check_certificate
+        check(decode_canonical(WIRE_TYPES[case["type"]], data))
+
+    return expect(action)
 
 
 def genesis(case) -> dict:
     def action():
-        found = open_genesis(bytes.fromhex(case["bytes"]), bytes.fromhex(case["trusted"]))
-        return {"first_block": found.first_header().id().hex()}
-
-    return expect(action)
-
-
-def governance(case) -> dict:
-    def action():
-        signed = SignedGovernance(bytes.fromhex(case["bytes"]))
-        signed.verify(
-            bytes.fromhex(case["chain"]), case["threshold"], [_key_list(one) for one in case["administrators"]]
-        )
-        return {"id": signed.id().hex()}
-
-    return expect(action)
-
-
-def redrive(case) -> dict:
-    def action():
-        signed = SignedRedrive(bytes.fromhex(case["bytes"]))
-        signed.verify(bytes.fromhex(case["chain"]), _key_list(case["operator"]))
-        return {"id": signed.id().hex()}
+        open_genesis(bytes.fromhex(case["bytes"]), bytes.fromhex(case["trusted"]))
 
     return expect(action)
 
@@ -177,25 +150,10 @@ def redrive(case) -> dict:
 def record(case) -> dict:
     def action():
         decision = decode_canonical(Decision, bytes.fromhex(case["decision"]))
-        check_record(record_from_bytes(bytes.fromhex(case["bytes"])), decision)
-
-    return expect(action)
-
-
-def agent(case) -> dict:
-    def action():
-        inner = decode(EVENT, bytes.fromhex(case["bytes"]))
-        payload = agents.read_payload(inner)
-        if inner.type == agents.ENFORCED:
-            return {"chain": payload.chain.hex(), "height": payload.height}
-        return {"kid": agents.verify_enrolment(inner, payload, bytes.fromhex(case["chain"])).kid().hex()}
-
-    return expect(action)
-
-
-def login(case) -> dict:
-    def action():
-        agents.verify_login(*hexes([case["bytes"], case["chain"]]), _key_list(case["key_list"]))
+        found = record_from_bytes(bytes.fromhex(case["bytes"]))
+        # The kit looks a record's decision up by its height.
+        ensure(found.height == decision.height, "record.height", "another height")
+        check_in_outbox(found, decision.outbox)
 
     return expect(action)
 
@@ -218,30 +176,12 @@ def receipt(case) -> dict:
             "payload_left_out",
         )
         answer = {name: getattr(verified, name) for name in plain}
-        answer |= {"item": verified.item.hex(), "producer_check": verified.producer}
+        answer["producer_check"] = verified.producer
+        if verified.kind == "event":
+            answer["item"] = verified.item.hex()
         return answer | {"memory_after": verified.memory.encoded().hex(), "expect": verified.assurance()}
 
     return expect(action)
-
-
-def saved(case) -> dict:
-    genesis, chain, data = hexes([case["genesis"], case["chain"], case["bytes"]])
-    try:
-        report = check_saved(genesis, chain, [io.BytesIO(data)], case["topics"], case["part"])
-    except Refusal as refusal:
-        return {"expect": refusal.code}
-    found = [
-        {
-            "topic": one.partition_id[0],
-            "partition": one.partition_id[1],
-            "offset": one.offset,
-            "number": one.number,
-            "code": one.refusal.code,
-        }
-        for one in report.findings
-    ]
-    unchecked = [[*partition_id, count] for partition_id, count in report.unchecked.items()]
-    return {"expect": report.status(), "findings": found, "unchecked": unchecked, "repeated": report.repeated}
 
 
 def state(case) -> dict:
@@ -263,42 +203,58 @@ def subtree(case) -> dict:
     return expect(action)
 
 
-def part(case) -> dict:
-    def parts(file):
-        while length := file.read(4):
-            yield decode_canonical(PartPiece, file.read(int.from_bytes(length, "big"))).content[1]
-
-    def action():
-        data, decision = hexes([case["bytes"], case["decision"]])
-        return {"rows": len(check_parts(parts(io.BytesIO(data)), decode_canonical(Decision, decision)))}
-
-    return expect(action)
-
-
-def range_case(case) -> dict:
-    def action():
-        data, root = hexes([case["bytes"], case["root"]])
-        found = check_range(decode_canonical(StateRange, data), root)
-        return {"found": b"".join(leaf.key + leaf.value for leaf in found).hex()}
-
-    return expect(action)
-
-
 def commits(case) -> dict:
-    genesis, chain, data = hexes([case["genesis"], case["chain"], case["bytes"]])
-    consumer, status = RecordVerifier(genesis, chain), []
-    for partition_id, offset, value in read_saved(io.BytesIO(data)):
-        consumer.push(partition_id, offset, value)
+    genesis, chain = hexes([case["genesis"], case["chain"]])
+    consumer, status = RecordVerifier(open_genesis(genesis, chain)), []
+    for offset, published in enumerate(case["records"]):
+        consumer.push((published["topic"], 0), offset, bytes.fromhex(published["value"]))
         consumer.mark_pending()
         consumer.expire_marked()
         status += [read.refusal.code if read.refusal else read.status for read in consumer.poll()]
     return {"judged": status}
 
 
-def log(case) -> dict:
-    data = hexes(case["leaves"])
-    leaves = [decode_canonical(WIRE_TYPES[case["type"]], one) for one in data]
-    return {"linked": are_linked(leaves), "root": trees.root(data).hex()}
+def proofs(case) -> dict:
+    chain, head = hexes([case["chain"], case["head"]])
+    try:
+        changes = [decode_canonical(EpochChange, change) for change in hexes(case["epoch_changes"])]
+        known = KnownEpochs(decode_canonical(GenesisHead, head).committee(chain), changes, None)
+        top, facts = {"record": _proven_record, "rules": _proven_rules}[case["kind"]](case, chain, known)
+    except Refusal:
+        return {"expect": "unproven"}
+    return {"expect": "rests on retired keys" if known.rests_on_retired_keys(top) else "verified", **facts}
+
+
+def _proven_record(case, chain: bytes, known: KnownEpochs) -> tuple:
+    """Gives both records to a consumer. A case has no genesis file, so the topics are made up."""
+    commit_value, record_value = hexes([case["commit"], case["record"]])
+    topics = [(COMMITS[0], 1), (EPOCHS[0], 1), (case["topic"], case["partition"] + 1)]
+    consumer = RecordVerifier(Genesis(known.committee(0), "", 0, topics))
+    consumer.known = known
+    consumer.push(COMMITS, 0, commit_value)
+    consumer.push((case["topic"], case["partition"]), 0, record_value)
+    consumer.mark_pending()
+    consumer.expire_marked()
+    for read in consumer.poll():
+        if read.refusal:
+            raise read.refusal
+
+    commit = decode_value(CommitsRecord, commit_value)
+    return prove(commit.decision, commit.decision_proof, chain, known), {}
+
+
+def _proven_rules(case, chain: bytes, known: KnownEpochs) -> tuple:
+    decision = decode_canonical(Decision, bytes.fromhex(case["decision"]))
+    signed = decode_canonical(DecisionCertificate, bytes.fromhex(case["certificate"]))
+    proof = CERTIFICATE, signed
+    if case["newer"]:
+        newer = decode_canonical(Decision, bytes.fromhex(case["newer"]))
+        proof = HISTORY, HistoryProof(decision=newer, certificate=signed, path=hexes(case["path"]))
+
+    entry = decode_canonical(EntryProof, bytes.fromhex(case["entry"]))
+    rows = SubtreeList(b"\x0b" + case["scope"].encode() + b"\0", entry, decision.state_root)
+    rows.add([hexes(row) for row in case["rows"]])
+    return prove(decision, proof, chain, known), {"found": [[key.hex(), value.hex()] for key, value in rows.finish().items()]}
 
 
 def example(case) -> dict:
@@ -309,7 +265,7 @@ def example(case) -> dict:
     top, epoch_change = decoded.decision_proof[1], decoded.epoch_changes[0]
     check_state(proof, top.decision)
     upper, sha256 = proof.subtree, hashes.sha256
-    wrapper = decode(SIGNED_EVENT, decoded.leaf.item.received())
+    wrapper = decode(SIGNED_EVENT, verified.content)
     signatures = encode(SIGNED_EVENT, SIGNED_EVENT.new(signatures=wrapper.signatures))
 
     def signed(decision):
@@ -317,8 +273,8 @@ def example(case) -> dict:
         return hashes.sha256(hashes.pae(hashes.ATTESTATION, statement))
 
     steps = {
-        "chain": hashes.tagged(hashes.GENESIS, decoded.genesis),
-        "set 0": open_genesis(decoded.genesis, chain).validators.hash(),
+        "chain": hashes.tagged(hashes.GENESIS, decoded.head.encoded()),
+        "set 0": decoded.head.validators.hash(),
         "event id": verified.item,
         "bundle root": (found := trees.leaf_hash(verified.item + wrapper.nonce)),
         "seal hash": (found := hashes.tagged(hashes.SEAL, b"\0\1" + found + signatures)),
@@ -358,27 +314,18 @@ SUITES = {
     "hash": hash_case,
     "encoding": encoding,
     "signature": signature,
-    "key": key,
     "key_list": key_list,
     "tree": tree,
     "inclusion": inclusion,
-    "consistency": consistency,
     "event": event,
     "bundle": bundle,
     "certificate": certificate,
     "genesis": genesis,
-    "governance": governance,
-    "redrive": redrive,
     "record": record,
-    "agent": agent,
-    "login": login,
     "receipt": receipt,
-    "saved": saved,
     "state": state,
     "subtree": subtree,
-    "range": range_case,
-    "part": part,
     "commits": commits,
-    "log": log,
+    "proofs": proofs,
     "example": example,
 }

@@ -18,6 +18,8 @@ const (
 	// The limit covers the signatures, the nonce and the path of one event.
 	proofBytesMax = 16 << 10
 	nonceBytes    = 16
+	// The limit for a decided event leaves room for later algorithms.
+	signaturesReadMax = 16
 )
 
 type bundleMessage struct {
@@ -36,7 +38,7 @@ type signedEventMessage struct {
 
 // Seal is a producer's claim to a bundle: the number of its events, their Merkle root, and the signatures over both.
 type Seal struct {
-	Producer   Hash
+	Producer   []byte
 	Count      int
 	Root       Hash
 	Signatures []Signature
@@ -62,21 +64,21 @@ func SignBundle(keys *Keys, events []Event) []byte {
 	for _, event := range events {
 		message.Events = append(message.Events, encodeProto(event))
 	}
-	seal := Seal{Count: len(events), Root: bundleRoot(events, message.Nonces)}
+	seal := Seal{Count: len(events), Root: message.root()}
 	message.Signatures = keys.sign(pae("bundle", seal.statement()))
 	return encodeProto(message)
 }
 
-func bundleRoot(events []Event, nonces []byte) Hash {
-	leaves := make([]Hash, len(events))
-	for i, event := range events {
-		leaves[i] = leafInBundle(event, nonces[i*nonceBytes:][:nonceBytes])
+func (m bundleMessage) root() Hash {
+	leaves := make([]Hash, len(m.Events))
+	for i, event := range m.Events {
+		leaves[i] = leafInBundle(event, m.Nonces[i*nonceBytes:][:nonceBytes])
 	}
 	return rootOf(leaves)
 }
 
-func leafInBundle(event Event, nonce []byte) Hash {
-	id := event.ID()
+func leafInBundle(event, nonce []byte) Hash {
+	id := eventID(event)
 	return leafHash(id[:], nonce)
 }
 
@@ -86,7 +88,7 @@ func DecodeBundle(data []byte) (*Bundle, error) {
 	if err := decodeProto(data, bundleBytesMax, "event", &message); err != nil {
 		return nil, err
 	}
-	if err := checkCounts(len(message.Signatures), int64(len(message.Events))); err != nil {
+	if err := checkCounts(len(message.Signatures), len(message.Events)); err != nil {
 		return nil, err
 	}
 	if len(message.Nonces) != nonceBytes*len(message.Events) {
@@ -94,7 +96,7 @@ func DecodeBundle(data []byte) (*Bundle, error) {
 	}
 	var events []Event
 	for i, encoded := range message.Events {
-		event, err := decodeEvent(encoded, payloadRequired)
+		event, err := admitEvent(encoded, eventBytesMax)
 		if err == nil && i > 0 && !event.mayFollow(events[i-1]) {
 			err = refuse("event.bundle", "the event does not continue the stream of the previous event")
 		}
@@ -106,7 +108,7 @@ func DecodeBundle(data []byte) (*Bundle, error) {
 	if err := checkSignatureList(message.Signatures, events[0].Producer); err != nil {
 		return nil, err
 	}
-	return &Bundle{events, Seal{Hash(events[0].Producer), len(events), bundleRoot(events, message.Nonces), message.Signatures}}, nil
+	return &Bundle{events, Seal{events[0].Producer, len(events), message.root(), message.Signatures}}, nil
 }
 
 func (e Event) mayFollow(previous Event) bool {
@@ -114,7 +116,7 @@ func (e Event) mayFollow(previous Event) bool {
 		e.Stream == previous.Stream && e.Seq == previous.Seq+1 && !e.isUnnumbered() && !previous.isUnnumbered()
 }
 
-func checkCounts(signatures int, events int64) error {
+func checkCounts(signatures, events int) error {
 	switch {
 	case signatures == 0:
 		return refuse("event.unsigned", "the event has no signature")
@@ -126,36 +128,34 @@ func checkCounts(signatures int, events int64) error {
 	return nil
 }
 
-// DecodeSignedEvent runs all checks that need no keys. [Seal.Verify] checks the signatures.
+// DecodeSignedEvent checks the framing and the payload's hash. [Seal.Verify] checks the signatures.
 func DecodeSignedEvent(data []byte) (*SignedEvent, error) {
 	return decodeSignedEvent(data, payloadRequired)
 }
 
 func decodeSignedEvent(data []byte, rule payloadRule) (*SignedEvent, error) {
+	const signaturesField = 2
+	if countFields(data, signaturesField) > signaturesReadMax {
+		return nil, refuse("authn.deny.signature_list", "the event has too many signatures")
+	}
 	var message signedEventMessage
-	if err := decodeProto(data, eventBytesMax+proofBytesMax, "event", &message); err != nil {
+	if err := decodeProto(data, itemBytesMax, "event", &message); err != nil {
 		return nil, err
 	}
 	count := int64(message.Others) + 1
-	if err := checkCounts(len(message.Signatures), count); err != nil {
-		return nil, err
+	if count > bundleEventsMax || len(message.Nonce) != nonceBytes {
+		return nil, refuse("event.bundle", "the bundle has too many events, or the nonce does not have 16 bytes")
 	}
-	if len(message.Nonce) != nonceBytes {
-		return nil, refuse("event.bundle", "the nonce does not have 16 bytes")
-	}
-	event, err := decodeEvent(message.Event, rule)
+	event, err := readEvent(message.Event, rule)
 	if err != nil {
 		return nil, err
 	}
 	path, isWhole := hashesOf(slices.Collect(slices.Chunk(message.Path, len(Hash{}))))
-	root, err := rootByPath(leafInBundle(event, message.Nonce), uint64(message.Index), uint64(count), path)
+	root, err := rootByPath(leafInBundle(message.Event, message.Nonce), uint64(message.Index), uint64(count), path)
 	if err != nil || !isWhole {
 		return nil, refuse("event.bundle", "the index or the path does not fit the number of events")
 	}
-	if err := checkSignatureList(message.Signatures, event.Producer); err != nil {
-		return nil, err
-	}
-	return &SignedEvent{event, message.Nonce, Seal{Hash(event.Producer), int(count), root, message.Signatures}}, nil
+	return &SignedEvent{event, message.Nonce, Seal{event.Producer, int(count), root, message.Signatures}}, nil
 }
 
 func (s Seal) statement() []byte {
@@ -178,8 +178,11 @@ const (
 
 // Verify checks the signatures against the producer's keys.
 func (s Seal) Verify(keys KeyList, demand Demand) error {
-	if keys.KID() != s.Producer {
+	if kid := keys.KID(); !bytes.Equal(kid[:], s.Producer) {
 		return refuse("authn.deny.unknown_key", "the keys do not belong to the event's producer")
+	}
+	if err := checkSignatureList(s.Signatures, s.Producer); err != nil {
+		return err
 	}
 	for _, key := range keys {
 		isRequired := demand != Ed25519Only || key.Algorithm == algorithmEd25519

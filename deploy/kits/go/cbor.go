@@ -37,9 +37,7 @@ func decodeCBOR(data []byte, bytesMax int, into any) error {
 	if len(data) > bytesMax {
 		return refuse("wire.too_large", "the message has %d bytes, but may have at most %d", len(data), bytesMax)
 	}
-	if err := cborDecoder.Unmarshal(data, into); CodeOf(err) == TooNew {
-		return err
-	} else if err != nil || !bytes.Equal(canonical(into), data) {
+	if err := cborDecoder.Unmarshal(data, into); err != nil || !bytes.Equal(canonical(into), data) {
 		return refuse("wire.malformed", "the input is not the canonical encoding of the expected message")
 	}
 	if !isBounded(reflect.ValueOf(into).Elem()) {
@@ -48,19 +46,9 @@ func decodeCBOR(data []byte, bytesMax int, into any) error {
 	return nil
 }
 
-// decodeVersioned decodes an array whose first element is its format. A newer format is too new, whatever elements follow.
-func decodeVersioned(data []byte, format uint16, into any) error {
-	var elements []cbor.RawMessage
-	var found uint16
-	if cborDecoder.Unmarshal(data, &elements) == nil && len(elements) > 0 && cborDecoder.Unmarshal(elements[0], &found) == nil && found > format {
-		return refuse(TooNew, "format %d is too new; upgrade this module", found)
-	}
-	return cborDecoder.Unmarshal(data, into)
-}
-
-func checkFormat(found, format uint16) error {
-	if found != format {
-		return refuse("wire.version", "the format has version %d instead of %d", found, format)
+func checkFormat(found uint16) error {
+	if found != 1 {
+		return refuse("wire.version", "unproven: the data has the format %d, so it is forged or needs a newer module", found)
 	}
 	return nil
 }

@@ -5,26 +5,13 @@
 //
 // A [Reader] encrypts payloads, and [ReaderKeys] decrypt them.
 //
-// Invalid input yields a [*Refusal]. The file docs/reference/wire.md specifies all formats and their limits.
+// Invalid input yields a [*Refusal]. The files verification.md and wire.md in docs/reference specify all formats.
 package cybermesh
 
 import (
 	"errors"
 	"fmt"
 )
-
-// ProtocolVersion is the newest protocol version that the module can verify.
-const ProtocolVersion = 17
-
-// TooNew is the code of an input that needs a newer module. Such an input is neither verified nor refuted.
-const TooNew = "protocol.too_new"
-
-func checkNotTooNew(version uint32) error {
-	if version > ProtocolVersion {
-		return refuse(TooNew, "protocol version %d is too new; upgrade this module", version)
-	}
-	return nil
-}
 
 // Refusal says why an input is invalid.
 type Refusal struct {
@@ -50,13 +37,16 @@ func CodeOf(err error) string {
 // Outcome is the result of a decided transaction.
 type Outcome uint32
 
-// String returns the name of the outcome, such as `event.applied`.
+// String returns the name of the outcome, such as `event.applied`, or the number of an unknown one.
 func (o Outcome) String() string {
 	if name, ok := outcomes[o]; ok {
 		return name
 	}
-	return fmt.Sprintf("outcome %d", uint32(o))
+	return fmt.Sprint(uint32(o))
 }
+
+// IsApplied reports whether a producer's event took effect. An unknown outcome never counts as applied.
+func (o Outcome) IsApplied() bool { return o == 1 || o == 4 || o == 26 || o == 60 }
 
 // The codes of the classes `final` and `author`. A test compares them with proto/codes.toml.
 var outcomes = map[Outcome]string{
@@ -76,7 +66,7 @@ var outcomes = map[Outcome]string{
 	62: "redrive.repeated", 63: "redrive.attempt", 65: "redrive.rejected", 66: "redrive.full",
 	70: "evidence.applied", 71: "evidence.repeated", 72: "evidence.epoch", 80: "report.applied", 81: "report.stale",
 	90: "authn.deny.revoked", 91: "authn.deny.demand_raised", 92: "authz.deny.type", 93: "authz.deny.tenant",
-	94: "event.beyond_span", 95: "event.too_many_streams", 96: "governance.quorum_lost", 97: "redrive.root_unknown",
+	94: "event.window_full", 95: "event.too_many_streams", 96: "governance.quorum_lost", 97: "redrive.root_unknown",
 	140: "agent.request", 141: "agent.repeated", 142: "agent.name_taken", 143: "agent.key", 144: "agent.unknown",
 	145: "agent.too_often", 146: "agent.clock", 147: "source.too_many", 148: "source.unknown",
 	150: "ticket.unknown", 151: "ticket.scope", 152: "ticket.used_up",

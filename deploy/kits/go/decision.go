@@ -2,13 +2,12 @@ package cybermesh
 
 import (
 	"cmp"
+	"crypto/ed25519"
 	"math/bits"
-	"regexp"
 	"slices"
 )
 
 const (
-	decisionFormat        = 2
 	schemeHybrid          = 2
 	ed25519Bytes          = 64
 	hybridBytes           = ed25519Bytes + 3309
@@ -51,12 +50,7 @@ func (d *decision) endsEpoch() bool {
 	return d.NextValidatorSetHash != d.ValidatorSetHash || d.NextProtocolVersion != d.ProtocolVersion
 }
 
-func (d *decision) UnmarshalCBOR(data []byte) error {
-	type fields decision
-	return decodeVersioned(data, decisionFormat, (*fields)(d))
-}
-
-func (d *decision) checkShape() error { return checkFormat(d.Version, decisionFormat) }
+func (d *decision) checkShape() error { return checkFormat(d.Version) }
 
 // A certificate has the attestations of a quorum for one decision.
 type certificate struct {
@@ -95,7 +89,6 @@ type validator struct {
 	Name    string   `max:"64"`
 	Ed25519 [32]byte
 	MLDSA65 [1952]byte
-	MLDSA44 [1312]byte
 	Network [32]byte
 }
 
@@ -142,7 +135,7 @@ func (c *committee) checkEpoch(chain Hash, epoch uint64) error {
 	if epoch != c.epoch {
 		return refuse("epoch.other", "the message belongs to epoch %d instead of %d", epoch, c.epoch)
 	}
-	return checkNotTooNew(c.protocol)
+	return nil
 }
 
 // checkForm makes the checks of a certificate that need no cryptography.
@@ -185,7 +178,7 @@ func (c *committee) checkSignatures(proof *certificate) error {
 	message := pae("attestation", canonical([]any{c.chain, proof.Epoch, proof.View, proof.Height, proof.Decision}))
 	for i, index := range proof.signers() {
 		signer, signature := &c.validators[index], proof.Attestations.Signatures[i]
-		if !isValidStrict(signer.Ed25519[:], message, signature[:ed25519Bytes]) ||
+		if !ed25519.Verify(signer.Ed25519[:], message, signature[:ed25519Bytes]) ||
 			c.scheme == schemeHybrid && !isValidMLDSA(algorithmMLDSA65, signer.MLDSA65[:], message, signature[ed25519Bytes:]) {
 			return refuse("signature.invalid", "the signature of %s is invalid", signer.Name)
 		}
@@ -196,44 +189,9 @@ func (c *committee) checkSignatures(proof *certificate) error {
 // follow verifies the change that ends this epoch, and returns the next committee.
 func (c *committee) follow(change *epochChange) (*committee, error) {
 	last := &change.Decision
-	if err := c.checkEpoch(last.Chain, last.Epoch); err != nil {
-		return nil, err
-	}
 	if last.Height <= c.rootHeight {
 		return nil, refuse("epoch_change.decision", "the epoch ends before it begins")
 	}
 	next := &committee{c.chain, c.scheme, c.epoch + 1, last.Height, change.Next, last.NextValidatorSetHash, last.NextProtocolVersion}
-	if err := cmp.Or(c.checkForm(&change.Certificate), c.checkCertified(last, &change.Certificate)); err != nil {
-		return nil, err
-	}
-	return next, next.checkSafety()
-}
-
-var validatorName = regexp.MustCompile(`^[a-z0-9._-]+$`)
-
-// checkSafety refuses a set of validators even if a quorum has certified it.
-func (c *committee) checkSafety() error {
-	n := len(c.validators)
-	if n < 4 || c.scheme == schemeHybrid && n > 31 {
-		return refuse("validator_set.size", "the scheme does not allow %d validators", n)
-	}
-	names, keys := map[string]bool{}, map[string]bool{}
-	for _, v := range c.validators {
-		if names[v.Name] || !validatorName.MatchString(v.Name) {
-			return refuse("validator_set.name", "the name %q is invalid or repeated", v.Name)
-		}
-		names[v.Name] = true
-		for _, key := range [][]byte{v.Ed25519[:], v.MLDSA65[:], v.MLDSA44[:], v.Network[:]} {
-			keys[string(key)] = true
-		}
-	}
-	if len(keys) != 4*n {
-		return refuse("key.duplicate", "the validators repeat a key")
-	}
-	for _, v := range c.validators {
-		if !isSoundEd25519(v.Ed25519[:]) || !isSoundEd25519(v.Network[:]) || !isSoundMLDSA(v.MLDSA65[:]) || !isSoundMLDSA(v.MLDSA44[:]) {
-			return refuse("key.weak", "%s has a weak key", v.Name)
-		}
-	}
-	return nil
+	return next, c.checkCertified(last, &change.Certificate)
 }

@@ -37,6 +37,7 @@ func (e Event) encrypted(reader string, key []byte) (Event, error) {
 	recipient, content := plainHash(key), plainHash(sealed[encapsulationBytes:])
 	e.Payload, e.ContentSHA256, e.ContentType = sealed[encapsulationBytes:], content[:], cmp.Or(e.ContentType, "application/octet-stream")
 	e.Encryption = &Encryption{Scheme: 1, Recipient: recipient[:], Encapsulation: sealed[:encapsulationBytes], Reader: reader}
+	e.received = nil
 	return e, nil
 }
 

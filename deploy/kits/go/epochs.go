@@ -16,8 +16,10 @@ const (
 type genesis struct {
 	_                      struct{} `cbor:",toarray"`
 	Version                uint16
-	Network, Nonce, TimeUs cbor.RawMessage
-	Scheme                 uint8
+	Network                string
+	Nonce                  cbor.RawMessage
+	TimeUs                 uint64
+	Scheme                 uint8 `max:"2"`
 	Validators             []validator
 	Administrators, Limits cbor.RawMessage
 	Topics                 []struct {
@@ -27,20 +29,42 @@ type genesis struct {
 	}
 	Registry, Principals, Protected cbor.RawMessage
 	ProtocolVersion                 uint32
-	Continues                       *decision
+	Continues                       cbor.RawMessage
+
+	head head
 }
 
-func (g *genesis) UnmarshalCBOR(data []byte) error {
-	type fields genesis
-	return decodeVersioned(data, 1, (*fields)(g))
+// A head is the part of a genesis that proofs carry. Its hash is the chain id.
+type head struct {
+	_               struct{} `cbor:",toarray"`
+	Version         uint16
+	TimeUs          uint64
+	Scheme          uint8       `max:"2"`
+	Validators      []validator `max:"128"`
+	ProtocolVersion uint32
+	Content         Hash
+}
+
+func (h *head) check(chain Hash) error {
+	if tagged("genesis", canonical(h)) != chain {
+		return refuse("genesis.other", "the genesis does not have the trusted hash")
+	}
+	if h.Scheme == 0 {
+		return refuse("wire.malformed", "the genesis has no signature scheme")
+	}
+	return checkFormat(h.Version)
 }
 
 func openGenesis(data []byte, chain Hash) (*genesis, error) {
-	if len(data) <= genesisBytesMax && tagged("genesis", data) != chain {
-		return nil, refuse("genesis.other", "the genesis does not have the trusted hash")
+	g := new(genesis)
+	if err := decodeCBOR(data, genesisBytesMax, g); err != nil {
+		return nil, err
 	}
-	opened := new(genesis)
-	return opened, cmp.Or(decodeCBOR(data, genesisBytesMax, opened), checkFormat(opened.Version, 1), checkNotTooNew(opened.ProtocolVersion))
+	g.head = head{
+		Version: g.Version, TimeUs: g.TimeUs, Scheme: g.Scheme, Validators: g.Validators,
+		ProtocolVersion: g.ProtocolVersion, Content: tagged("genesis-content", data),
+	}
+	return g, g.head.check(chain)
 }
 
 // A decisionProof is the certificate of the top: the decision itself, or a newer one whose history contains it.
@@ -77,14 +101,14 @@ func (p *decisionProof) checkHistory(d *decision, chain Hash) error {
 }
 
 type epochEnd struct {
-	_            struct{} `cbor:",toarray"`
-	Height       uint64
-	Decision     Hash
-	AuditLogSize uint64
+	_              struct{} `cbor:",toarray"`
+	Height         uint64
+	Decision       Hash
+	NextValidators Hash
 }
 
 func endOf(d *decision) epochEnd {
-	return epochEnd{Height: d.Height, Decision: d.hash(), AuditLogSize: d.AuditLog.Size}
+	return epochEnd{Height: d.Height, Decision: d.hash(), NextValidators: d.NextValidatorSetHash}
 }
 
 // epochs holds the committees and the known ends of epochs 0, 1, …. The ends stop retired keys from signing new heights.
@@ -95,7 +119,7 @@ type epochs struct {
 
 var errFork = refuse("receipt.epoch_change_fork", "a decision contradicts the known end of its epoch; treat this as an incident")
 
-func newEpochs(g *genesis, chain Hash, ends []epochEnd) *epochs {
+func newEpochs(g *head, chain Hash, ends []epochEnd) *epochs {
 	first := &committee{chain: chain, scheme: g.Scheme, validators: g.Validators, setHash: validatorSetHash(g.Validators), protocol: g.ProtocolVersion}
 	return &epochs{[]*committee{first}, ends}
 }
@@ -103,6 +127,11 @@ func newEpochs(g *genesis, chain Hash, ends []epochEnd) *epochs {
 func (e *epochs) newest() *committee { return e.committees[len(e.committees)-1] }
 
 func (e *epochs) hasEnded(epoch uint64) bool { return epoch < uint64(len(e.ends)) }
+
+// isRetired reports whether other validators have replaced those of a decision. An upgrade retires no keys.
+func (e *epochs) isRetired(top *decision) bool {
+	return len(e.ends) > 0 && e.ends[len(e.ends)-1].NextValidators != top.ValidatorSetHash
+}
 
 // extend applies the change that ends the newest epoch.
 func (e *epochs) extend(change *epochChange) error {

@@ -2,16 +2,21 @@ package cybermesh
 
 import (
 	"bytes"
+	"cmp"
 	"math"
+	"reflect"
 	"regexp"
 	"slices"
 	"strings"
 	"unicode/utf8"
+
+	"google.golang.org/protobuf/encoding/protowire"
 )
 
 const (
 	eventBytesMax = 64 << 10
 	textBytesMax  = 256
+	eventFields   = 25
 	// JSON numbers represent times up to this one exactly.
 	timeMsMax = 1<<53 - 1
 )
@@ -43,6 +48,8 @@ type Event struct {
 	Custody       []CustodyHop
 	Labels        []Label
 	Title         string
+
+	received []byte
 }
 
 // Label is an attribute that policies can read.
@@ -73,10 +80,21 @@ type Signature struct {
 	Bytes     []byte
 }
 
-// ID returns the event's id, which covers the payload's hash instead of the payload.
-func (e Event) ID() Hash {
-	e.Payload = nil
-	return tagged("event-id", encodeProto(e))
+// Bytes returns the encoded event. A decoded event keeps the received bytes, with the fields that the module does not know,
+// even if the caller changes it.
+func (e Event) Bytes() []byte {
+	if e.received != nil {
+		return e.received
+	}
+	return encodeProto(e)
+}
+
+// ID returns the hash of [Event.Bytes], which covers the payload's hash instead of the payload.
+func (e Event) ID() Hash { return eventID(e.Bytes()) }
+
+func eventID(data []byte) Hash {
+	covered, _ := withoutPayload(data)
+	return tagged("event-id", covered)
 }
 
 // IsPayloadLeftOut reports whether the event had a payload that its receipt leaves out.
@@ -96,17 +114,33 @@ type payloadRule bool
 
 const payloadRequired, payloadOptional payloadRule = true, false
 
-func decodeEvent(data []byte, rule payloadRule) (event Event, err error) {
-	if err := decodeProto(data, eventBytesMax, "event", &event); err != nil {
-		return event, err
+// readEvent checks only the framing and the payload's hash, which suffices for a decided event.
+func readEvent(data []byte, rule payloadRule) (Event, error) {
+	event := Event{received: data}
+	if _, isFramed := withoutPayload(data); !isFramed || !readMessage(data, reflect.ValueOf(&event).Elem()) {
+		return event, errMalformedEvent
 	}
-	if err := event.checkFields(); err != nil {
-		return event, err
-	}
-	if (rule == payloadRequired || len(event.Payload) > 0) && !event.hasItsPayload() {
+	isLeftOut := rule == payloadOptional && len(event.Payload) == 0 && len(event.ContentSHA256) == len(Hash{})
+	if !isLeftOut && !event.hasItsPayload() {
 		return event, refuse("event.content_hash", "the payload does not match content_sha256")
 	}
 	return event, nil
+}
+
+var errMalformedEvent = refuse("event.malformed", "the input is not the canonical encoding of an event")
+
+// admitEvent makes a node's checks of a new event, so that one bad event does not get its whole bundle refused.
+func admitEvent(data []byte, bytesMax int) (Event, error) {
+	if len(data) > bytesMax {
+		return Event{}, refuse("event.too_large", "the event has %d bytes, but may have at most %d", len(data), bytesMax)
+	}
+	event, err := readEvent(data, payloadRequired)
+	later, isCanonical := bytes.CutPrefix(data, encodeProto(event))
+	next, _, _ := protowire.ConsumeTag(later)
+	if err == errMalformedEvent || !isCanonical || len(later) > 0 && next <= eventFields {
+		return event, errMalformedEvent
+	}
+	return event, cmp.Or(event.checkFields(), err)
 }
 
 var (

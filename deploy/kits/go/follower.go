@@ -77,9 +77,6 @@ func Follow(ctx context.Context, config FollowerConfig) (*Follower, error) {
 }
 
 // Next waits for the next record, and leaves out repeats. After an error the caller may call Next again.
-//
-// Once an epoch change proves that the chain is too new for the module, the first record that the module cannot verify
-// gives an error with the code [TooNew], and stays unread.
 func (f *Follower) Next(ctx context.Context) (Record, error) {
 	for {
 		read, err := f.records.peek(ctx, pollWait)
@@ -98,9 +95,6 @@ func (f *Follower) Next(ctx context.Context) (Record, error) {
 			record.Status, proven, record.Refusal = f.verifier.judgeRecord(record.Partition, read.Value)
 			return record.Refusal
 		})
-		if err == nil && record.Status == Refused {
-			err = f.checkNotTooNew(ctx, f.records.fetched)
-		}
 		if err != nil {
 			return Record{}, err
 		}
@@ -150,14 +144,6 @@ func (f *Follower) readEpochChanges(ctx context.Context, due time.Time) (err err
 	return err
 }
 
-// checkNotTooNew believes only an epoch change, because any record can claim that it is too new.
-func (f *Follower) checkNotTooNew(ctx context.Context, fetched time.Time) error {
-	if err := f.readEpochChanges(ctx, fetched); err != nil {
-		return err
-	}
-	return checkNotTooNew(f.verifier.epochs.newest().protocol)
-}
-
 // An invalid epoch change or commits record proves nothing, so the follower drops it without a report.
 func (f *Follower) readEpochChange(_ context.Context, value []byte) error {
 	_, _ = f.verifier.judgeEpochChange(value)
@@ -165,7 +151,7 @@ func (f *Follower) readEpochChange(_ context.Context, value []byte) error {
 }
 
 func (f *Follower) readCommits(ctx context.Context, value []byte) error {
-	// Epoch changes come first, because each retires keys.
+	// Epoch changes come first, because each may retire keys.
 	if err := f.epochs.readArrived(ctx, f.readEpochChange); err != nil {
 		return err
 	}

@@ -98,10 +98,11 @@ func (h *Home) Producer(passphrase string) (config ProducerConfig, err error) {
 		return config, err
 	}
 	config = ProducerConfig{
-		Kafka: h.Kafka, Topic: "ai.anomalies.v1", Tenant: h.tenant, Stream: homeStream, Journal: h.keyFile + ".journal", Highest: h.highest,
+		Kafka: h.Kafka, Topic: "ai.anomalies.v1", Network: opened.Network, Tenant: h.tenant,
+		Stream: homeStream, Journal: h.keyFile + ".journal", Highest: h.highest,
 	}
 	config.Keys, err = OpenKeyFile(h.keyFile, passphrase)
-	return config, cmp.Or(err, cborDecoder.Unmarshal(opened.Network, &config.Network))
+	return config, err
 }
 
 // Reader returns a reader of the folder's tenant.
@@ -109,18 +110,18 @@ func (h *Home) Reader(name string) *Reader {
 	return &Reader{Name: name, Tenant: h.tenant, Chain: h.Chain, Nodes: h.nodes, Token: h.token, HTTP: h.client}
 }
 
-func (h *Home) highest(ctx context.Context, kid Hash, stream uint32) (uint64, error) {
-	var row struct {
-		_                                                   struct{} `cbor:",toarray"`
-		Low, Top                                            uint64
-		BeyondSinceMs, Unreported, Above, MarkedFrom, Marks cbor.RawMessage
-	}
+func (h *Home) highest(ctx context.Context, kid Hash, stream uint32) (top uint64, err error) {
+	// The highest number is field 1 of the row. A stream without a row has used none.
+	var row []cbor.RawMessage
 	key := "\x08" + h.tenant + "\x00" + string(binary.BigEndian.AppendUint32(kid[:], stream))
-	err := errors.New("endpoints.json has no node")
+	err = errors.New("endpoints.json has no node")
 	for _, node := range h.nodes {
 		asked := rows{chain: h.Chain, node: node, token: h.token, client: h.client}
 		if _, err = asked.read(ctx, fmt.Sprintf("stream/%s/%d", kid, stream), h.tenant, key, time.Now(), &row); err == nil {
-			return row.Top, nil
+			if len(row) > 1 {
+				err = cborDecoder.Unmarshal(row[1], &top)
+			}
+			return top, err
 		}
 	}
 	return 0, fmt.Errorf("the journal is new, and no node proves the stream's highest number: %w", err)

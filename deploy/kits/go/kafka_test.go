@@ -195,33 +195,34 @@ func TestRefusalOfKafkaEndsTheProducerAndKeepsTheBundle(t *testing.T) {
 
 func TestFollowerYieldsProvenRecordsOnceAndReportsForgeriesAndGaps(t *testing.T) {
 	_, kafka := startBroker(t)
-	ctx, saved := limited(t), loadVectors("saved")[0]
+	ctx, c, partition := limited(t), newTestChain(), Partition{Topic: eventsTopic}
 	writer := must(kgo.NewClient(append(kafka, kgo.RecordPartitioner(kgo.ManualPartitioner()))...))
 	defer writer.Close()
 	write := func(to Partition, value []byte) {
 		must(0, writer.ProduceSync(ctx, &kgo.Record{Topic: to.Topic, Partition: to.Number, Value: value}).FirstErr())
 	}
-	var events []savedRecord
 	write(commitsPartition, []byte("forged"))
-	for _, record := range readSaved(saved.bytes("bytes")) {
-		if record.partition == commitsPartition || record.partition == epochsPartition {
-			write(record.partition, record.value)
-		} else if record.partition.Topic == eventsTopic && (events == nil || record.partition == events[0].partition) {
-			events = append(events, record)
-		}
+	// The last two records follow an upgrade.
+	upgraded, change := c.upgrade()
+	write(epochsPartition, encodeProto(epochValue{1, 5, upgraded.protocol, []string{"node-0", "node-1", "node-2", "node-3"}, change}))
+	var events [][]byte
+	for i, signers := range []*testSet{c.retired, upgraded, upgraded} {
+		commit, record := c.emit(uint64(i+1), signers)
+		write(commitsPartition, commit)
+		events = append(events, record)
 	}
-	partition, last := events[0].partition, events[len(events)-1].value
-	altered, unproven := must(decodeRecord(events[0].value)), must(decodeRecord(events[0].value))
+	last := events[len(events)-1]
+	altered, unproven := must(decodeRecord(events[0])), must(decodeRecord(events[0]))
 	altered.Leaf.Key, unproven.Height = []byte("other"), 1000
 	values, expected := [][]byte{encodeProto(altered), encodeProto(unproven), last}, []string{"proof.root", "record.unproven", "gap"}
 	for _, record := range events {
-		values, expected = append(values, record.value, record.value), append(expected, "next")
+		values, expected = append(values, record, record), append(expected, "next")
 	}
 	for _, value := range values {
 		write(partition, value)
 	}
 
-	follower := must(Follow(ctx, FollowerConfig{Kafka: kafka, Genesis: saved.bytes("genesis"), Chain: saved.hash("chain"), Topics: []string{eventsTopic}}))
+	follower := must(Follow(ctx, FollowerConfig{Kafka: kafka, Genesis: c.genesis, Chain: c.hash, Topics: []string{eventsTopic}}))
 	defer follower.Close()
 	for i, status := range expected {
 		if follower.verifier.forgetOutboxes(); i == 2 && follower.Behind()[partition] != uint64(len(events)) {
@@ -234,40 +235,6 @@ func TestFollowerYieldsProvenRecordsOnceAndReportsForgeriesAndGaps(t *testing.T)
 	}
 	if _, isBehind := follower.Behind()[partition]; isBehind {
 		t.Error("the partition is still behind")
-	}
-}
-
-func TestOnlyACertifiedUpgradeStopsTheFollowerAndNoRecordIsSkipped(t *testing.T) {
-	_, kafka := startBroker(t)
-	ctx, cases := limited(t), loadVectors("saved")
-	saved := cases[slices.IndexFunc(cases, func(v vector) bool { return v["name"] == "an upgrade to a newer version" })]
-	writer := must(kgo.NewClient(append(kafka, kgo.RecordPartitioner(kgo.ManualPartitioner()))...))
-	defer writer.Close()
-	write := func(records ...savedRecord) {
-		for _, r := range records {
-			if r.partition.Topic != "control.policy.v1" {
-				must(0, writer.ProduceSync(ctx, &kgo.Record{Topic: r.partition.Topic, Partition: r.partition.Number, Value: r.value}).FirstErr())
-			}
-		}
-	}
-	records := readSaved(saved.bytes("bytes"))
-	// The third byte of a commits record is the format of its decision.
-	claim := savedRecord{commitsPartition, slices.Clone(records[0].value)}
-	claim.value[2]++
-	write(claim, savedRecord{records[1].partition, []byte("forged")})
-	write(records[:4]...)
-	follower := must(Follow(ctx, FollowerConfig{Kafka: kafka, Genesis: saved.bytes("genesis"), Chain: saved.hash("chain"), Topics: []string{eventsTopic}}))
-	defer follower.Close()
-	for _, status := range []Status{Refused, Next, Next} {
-		if record := must(follower.Next(ctx)); record.Status != status {
-			t.Fatalf("the record is %+v instead of %s", record, status)
-		}
-	}
-	write(records[4:]...)
-	for range 3 {
-		if record, err := follower.Next(ctx); CodeOf(err) != TooNew || follower.records.queue[0].Offset != 3 {
-			t.Fatalf("after the upgrade, the follower gave %+v and %v", record, err)
-		}
 	}
 }
 

@@ -148,11 +148,8 @@ func (p *Producer) Send(ctx context.Context, event Event, cursor []byte) (Hash, 
 		}
 	}
 	encoded := encodeProto(event)
-	if len(encoded) > p.config.EventBytesMax {
-		return Hash{}, refuse("event.too_large", "the event has %d bytes, but may have at most %d", len(encoded), p.config.EventBytesMax)
-	}
 	// The decoded event shares no memory with the caller.
-	event, err := DecodeEvent(encoded)
+	event, err := admitEvent(encoded, p.config.EventBytesMax)
 	if err == nil {
 		err = p.enqueue(ctx, queued{event: event, size: len(encoded) + eventOverhead, cursor: bytes.Clone(cursor), at: time.Now()})
 	}

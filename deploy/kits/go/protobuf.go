@@ -8,8 +8,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// A message is a struct whose fields stand in the order of their numbers, from 1. A blank field holds the place of a
-// reserved number. The messages are few and flat, so the module needs no generated code.
+// A message is a struct whose fields stand in the order of their numbers, from 1. Unexported fields come last, and do not count.
+// The messages are few and flat, so the module needs no generated code.
 
 func encodeProto(message any) []byte {
 	return appendMessage(nil, reflect.Indirect(reflect.ValueOf(message)))
@@ -22,7 +22,7 @@ func appendMessage(out []byte, message reflect.Value) []byte {
 			for j := range field.Len() {
 				out = appendField(out, number, field.Index(j))
 			}
-		} else if !field.IsZero() && (field.Kind() != reflect.Slice || field.Len() > 0) {
+		} else if field.CanInterface() && !field.IsZero() && (field.Kind() != reflect.Slice || field.Len() > 0) {
 			out = appendField(out, number, field)
 		}
 	}
@@ -67,19 +67,30 @@ func decodeProto(data []byte, bytesMax int, group string, into any) error {
 	return nil
 }
 
+// countFields counts the occurrences of a field before the first malformed one, and allocates nothing.
+func countFields(data []byte, wanted protowire.Number) (count int) {
+	for {
+		number, _, length := protowire.ConsumeField(data)
+		if length < 0 {
+			return count
+		}
+		if number == wanted {
+			count++
+		}
+		data = data[length:]
+	}
+}
+
+// readMessage skips unknown fields.
 func readMessage(data []byte, message reflect.Value) bool {
 	for len(data) > 0 {
-		number, _, length := protowire.ConsumeField(data)
-		if length < 0 || int(number) > message.NumField() {
+		number, kind, length := protowire.ConsumeField(data)
+		if length < 0 {
 			return false
 		}
-		field := message.Field(int(number) - 1)
-		if isRepeated(field) {
-			field.Set(reflect.Append(field, reflect.Zero(field.Type().Elem())))
-			field = field.Index(field.Len() - 1)
-		}
 		_, _, header := protowire.ConsumeTag(data)
-		if !field.CanSet() || !readField(data[header:length], field) {
+		isKnown := int(number) <= message.NumField() && message.Field(int(number)-1).CanSet()
+		if isKnown && !readField(data[header:length], kind, message.Field(int(number)-1)) {
 			return false
 		}
 		data = data[length:]
@@ -87,8 +98,16 @@ func readMessage(data []byte, message reflect.Value) bool {
 	return true
 }
 
-// readField may truncate a number or misread a wire type, because the message then encodes to other bytes.
-func readField(data []byte, field reflect.Value) bool {
+// readField truncates a number that exceeds its type, as all protobuf libraries do.
+func readField(data []byte, kind protowire.Type, field reflect.Value) bool {
+	if isRepeated(field) {
+		field.Set(reflect.Append(field, reflect.Zero(field.Type().Elem())))
+		field = field.Index(field.Len() - 1)
+	}
+	isNumber := field.CanUint() || field.CanInt() || field.Kind() == reflect.Bool
+	if isNumber && kind != protowire.VarintType || !isNumber && kind != protowire.BytesType {
+		return false
+	}
 	number, _ := protowire.ConsumeVarint(data)
 	content, _ := protowire.ConsumeBytes(data)
 	switch field.Kind() {
@@ -110,4 +129,26 @@ func readField(data []byte, field reflect.Value) bool {
 		return readMessage(content, field)
 	}
 	return true
+}
+
+// withoutPayload cuts the payload out of an event. It also checks the framing, which leaves the payload one place and one form.
+func withoutPayload(event []byte) (covered []byte, isFramed bool) {
+	const payloadField, hashField = 20, 21
+	for previous := protowire.Number(0); len(event) > 0; {
+		number, kind, length := protowire.ConsumeField(event)
+		if length < 0 || !number.IsValid() || number < previous || kind != protowire.VarintType && kind != protowire.BytesType {
+			return nil, false
+		}
+		_, _, header := protowire.ConsumeTag(event)
+		value, size := protowire.ConsumeVarint(event[header:])
+		isShortest := header == protowire.SizeTag(number) && size == protowire.SizeVarint(value)
+		if !isShortest || (number == payloadField || number == hashField) && (number == previous || value == 0) {
+			return nil, false
+		}
+		if number != payloadField {
+			covered = append(covered, event[:length]...)
+		}
+		previous, event = number, event[length:]
+	}
+	return covered, true
 }

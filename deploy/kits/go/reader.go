@@ -96,7 +96,7 @@ func (r *Reader) key(event Event, now time.Time) []byte {
 func (r *Reader) fetch(ctx context.Context, now time.Time) error {
 	r.rows = rows{r.Chain, r.Nodes[r.node], r.Token, r.HTTP, r.rows.known}
 	var row readerRow
-	decided, err := r.rows.read(ctx, "reader/"+url.PathEscape(r.Name), r.Tenant, "\x2b"+r.Tenant+"\x00"+r.Name, now, &row)
+	decided, err := r.rows.read(ctx, "reader/"+url.PathEscape(r.Name), r.Tenant, "\x27"+r.Tenant+"\x00"+r.Name, now, &row)
 	switch {
 	case err != nil:
 		return err

@@ -27,21 +27,20 @@ type testSet struct {
 }
 
 func newTestSet(epoch uint64) *testSet {
-	set := &testSet{epoch: epoch, validators: make([]validator, 4), protocol: ProtocolVersion}
+	set := &testSet{epoch: epoch, validators: make([]validator, 4), protocol: 1}
 	for i := range set.validators {
 		v := &set.validators[i]
 		public, private, _ := ed25519.GenerateKey(nil)
 		network, _, _ := ed25519.GenerateKey(nil)
 		v.Name, v.Ed25519, v.Network = fmt.Sprint("node-", i), [32]byte(public), [32]byte(network)
 		must(rand.Read(v.MLDSA65[:]))
-		must(rand.Read(v.MLDSA44[:]))
 		set.keys = append(set.keys, private)
 	}
 	return set
 }
 
 func (s *testSet) certify(d *decision, next *testSet) (proof certificate) {
-	d.Version, d.Epoch = decisionFormat, s.epoch
+	d.Version, d.Epoch = 1, s.epoch
 	d.ProtocolVersion, d.NextProtocolVersion = s.protocol, next.protocol
 	d.ValidatorSetHash, d.NextValidatorSetHash = validatorSetHash(s.validators), validatorSetHash(next.validators)
 	proof.Epoch, proof.Height, proof.Decision, proof.Attestations.Signers = d.Epoch, d.Height, d.hash(), []byte{0b111}
@@ -55,7 +54,7 @@ func (s *testSet) certify(d *decision, next *testSet) (proof certificate) {
 // A testChain is in its second epoch. Its state has one row.
 type testChain struct {
 	hash             Hash
-	genesis          []byte
+	genesis, head    []byte
 	changes          [][]byte
 	retired, present *testSet
 	// The keys are the public keys of the shared vectors.
@@ -64,8 +63,10 @@ type testChain struct {
 
 func newTestChain() *testChain {
 	c, periods := &testChain{retired: newTestSet(0), present: newTestSet(1)}, conformance("payload").vectors("periods")
-	c.genesis = canonical(genesis{Version: 1, Scheme: 1, Validators: c.retired.validators, ProtocolVersion: ProtocolVersion})
-	c.hash, c.keys = tagged("genesis", c.genesis), [2][]byte{periods[0].bytes("key"), periods[1].bytes("key")}
+	topics := [][]any{{commitsPartition.Topic, 1}, {epochsPartition.Topic, 1}, {eventsTopic, 1}}
+	c.genesis = canonical([]any{1, "net", nil, 0, 1, c.retired.validators, nil, nil, topics, nil, nil, nil, 1, nil})
+	c.head = canonical([]any{1, 0, 1, c.retired.validators, 1, tagged("genesis-content", c.genesis)})
+	c.hash, c.keys = tagged("genesis", c.head), [2][]byte{periods[0].bytes("key"), periods[1].bytes("key")}
 	change := epochChange{Decision: decision{Chain: c.hash, Height: 5}, Next: c.present.validators}
 	change.Certificate = c.retired.certify(&change.Decision, c.present)
 	c.changes = [][]byte{canonical(change)}
@@ -87,12 +88,12 @@ func (c *testChain) prove(row readerRow, age time.Duration, signers *testSet) ro
 		keyHash, valueHash := plainHash([]byte(key)), plainHash(value)
 		return new(plainHash([]byte("JMT::LeafNode"), keyHash[:], valueHash[:]))[:]
 	}
-	key, value, salt := "\x2bacme\x00"+row.Name, canonical(row), make([]byte, 32)
+	key, value, salt := "\x27acme\x00"+row.Name, canonical(row), make([]byte, 32)
 	rows := leaf(key, value)
-	root := leaf("acme", leaf("\x2bacme\x00", slices.Concat(rows, binary.BigEndian.AppendUint64(nil, 1), salt)))
+	root := leaf("acme", leaf("\x27acme\x00", slices.Concat(rows, binary.BigEndian.AppendUint64(nil, 1), salt)))
 	d := decision{Chain: c.hash, Height: 4 + 5*signers.epoch, StateRoot: Hash(root), TimeUs: uint64(time.Now().Add(-age).UnixMicro())}
 	signed, none := signers.certify(&d, signers), []Hash{}
-	proof := []any{2, d.Height, []byte(key), value, nil, none, []any{[]any{rows, 1, salt}, nil, none, none}}
+	proof := []any{1, d.Height, []byte(key), value, nil, none, []any{[]any{rows, 1, salt}, nil, none, none}}
 	return rowProof{[1][]byte{canonical(proof)}, jsonProof{Decision: canonical(d), Certificate: canonical(signed)}}
 }
 
@@ -102,8 +103,8 @@ func (c *testChain) node(t *testing.T, proof rowProof) (string, func(rowProof)) 
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, request *http.Request) {
 		lock.Lock()
 		defer lock.Unlock()
-		if request.URL.Path == "/v1/genesis" {
-			w.Write(c.genesis)
+		if request.URL.Path == "/v1/genesis/head" {
+			w.Write(c.head)
 			return
 		}
 		from, _ := strconv.Atoi(request.FormValue("from_epoch"))
@@ -143,7 +144,7 @@ func TestForgedOrStaleRowIsRefusedAndTheNextNodeServes(t *testing.T) {
 	replaced.Rows[0], other.Name = bytes.Replace(replaced.Rows[0], c.keys[0], c.keys[1], 1), "thief"
 	newer := c.prove(c.row(1, 1), 0, c.present)
 	newer.Decision.Decision[1]++
-	impostors := &testSet{1, c.present.validators, newTestSet(1).keys, ProtocolVersion}
+	impostors := &testSet{1, c.present.validators, newTestSet(1).keys, 1}
 	for code, forged := range map[string]rowProof{
 		"state_proof.root":    replaced,
 		"state_proof.form":    c.prove(other, 0, c.present),
@@ -151,7 +152,7 @@ func TestForgedOrStaleRowIsRefusedAndTheNextNodeServes(t *testing.T) {
 		"signature.invalid":   c.prove(c.row(1, 1), 0, impostors),
 		"receipt.epoch_ended": c.prove(c.row(1, 1), 0, c.retired),
 		"wire.malformed":      {},
-		TooNew:                newer,
+		"wire.version":        newer,
 	} {
 		liar, _ := c.node(t, forged)
 		expectIn(t, c.selected(t, c.reader(liar), 1), "reader.no_key: no node proves recent keys of the reader soc; "+code)

@@ -9,7 +9,7 @@ import (
 
 const (
 	receiptBytesMax = 64 << 20
-	memoryBytesMax  = 64 << 10
+	memoryBytesMax  = 80 << 10
 	itemBytesMax    = 256 << 10
 )
 
@@ -33,7 +33,7 @@ type txLeaf struct {
 type receiptFile struct {
 	_            struct{} `cbor:",toarray"`
 	Version      uint16
-	Genesis      []byte            `max:"16777216"`
+	Head         head
 	EpochChanges []cbor.RawMessage `max:"1024"`
 	Leaf         txLeaf
 	Path         []Hash `max:"64"`
@@ -42,11 +42,6 @@ type receiptFile struct {
 
 	changes []*epochChange
 	proof   *decisionProof
-}
-
-func (f *receiptFile) UnmarshalCBOR(data []byte) error {
-	type fields receiptFile
-	return decodeVersioned(data, 1, (*fields)(f))
 }
 
 type epochMemory struct {
@@ -60,15 +55,17 @@ type epochMemory struct {
 type Receipt struct {
 	// Kind is `event`, `governance`, `evidence`, `report` or `redrive`.
 	Kind string
+	// Item has the proven bytes, and ID is set only for an event.
+	Item []byte
 	ID   Hash
 	// Event is nil for other kinds. Its payload may be left out; see [Event.IsPayloadLeftOut].
 	Event *SignedEvent
-	// Outcome may be a rejection.
+	// Outcome may be a rejection; see [Outcome.IsApplied].
 	Outcome                         Outcome
 	Epoch, Height, Index            uint64
 	Time                            time.Time
 	CertifiedEpoch, CertifiedHeight uint64
-	// Retired means that the certificate's epoch has ended, so that an attacker with its keys could have forged the receipt.
+	// Retired means that the signers have been replaced, so that an attacker with their keys could have forged the receipt.
 	Retired bool
 	// Memory holds the known ends of epochs, for the next call of [VerifyReceipt].
 	Memory []byte
@@ -86,32 +83,27 @@ func VerifyReceipt(data []byte, chain Hash, memory []byte) (*Receipt, error) {
 	if err != nil {
 		return nil, err
 	}
-	opened, err := openGenesis(file.Genesis, chain)
-	if err != nil {
+	if err := file.Head.check(chain); err != nil {
 		return nil, err
 	}
-	leaf, d, top, known := file.Leaf, &file.Decision, &file.proof.Top, newEpochs(opened, chain, remembered)
-	// A newer version may have outcomes and events that the module cannot read.
-	tooNew := checkNotTooNew(d.ProtocolVersion)
-	if _, ok := outcomes[Outcome(leaf.Outcome)]; !ok {
-		return nil, cmp.Or(tooNew, refuse("receipt.outcome", "the outcome %d is unknown", leaf.Outcome))
-	}
-	if verifyInclusion(leaf.hash(), leaf.Index, d.Tx.Size, file.Path, d.Tx.Root) != nil {
-		return nil, cmp.Or(tooNew, refuse("receipt.transaction", "the block does not contain this transaction with this outcome"))
+	leaf, d, top, known := file.Leaf, &file.Decision, &file.proof.Top, newEpochs(&file.Head, chain, remembered)
+	hash, event, err := leaf.read()
+	if cmp.Or(err, verifyInclusion(hash, leaf.Index, d.Tx.Size, file.Path, d.Tx.Root)) != nil {
+		return nil, refuse("receipt.transaction", "the block does not contain this transaction with this outcome")
 	}
 	if err := file.proveDecision(chain, known); err != nil {
 		return nil, err
 	}
-	id, event, err := leaf.Item.identify()
-	if err != nil {
-		return nil, err
-	}
-	return &Receipt{
-		Kind: itemKinds[leaf.Item.Tag], ID: id, Event: event, Outcome: Outcome(leaf.Outcome),
+	receipt := &Receipt{
+		Kind: itemKinds[leaf.Item.Tag], Item: leaf.Item.Bytes, Event: event, Outcome: Outcome(leaf.Outcome),
 		Epoch: d.Epoch, Height: d.Height, Index: leaf.Index, Time: time.UnixMicro(int64(d.TimeUs)),
-		CertifiedEpoch: top.Epoch, CertifiedHeight: top.Height, Retired: known.hasEnded(top.Epoch),
+		CertifiedEpoch: top.Epoch, CertifiedHeight: top.Height, Retired: known.isRetired(top),
 		Memory: canonical(epochMemory{Version: 1, Chain: chain, Ends: known.ends}),
-	}, nil
+	}
+	if event != nil {
+		receipt.ID = event.Event.ID()
+	}
+	return receipt, nil
 }
 
 func decodeMemory(data []byte, chain Hash) ([]epochEnd, error) {
@@ -128,7 +120,7 @@ func decodeMemory(data []byte, chain Hash) ([]epochEnd, error) {
 
 func decodeReceipt(data []byte) (file *receiptFile, err error) {
 	file = new(receiptFile)
-	if err := cmp.Or(decodeCBOR(data, receiptBytesMax, file), checkFormat(file.Version, 1)); err != nil {
+	if err := cmp.Or(decodeCBOR(data, receiptBytesMax, file), checkFormat(file.Version), checkFormat(file.Head.Version)); err != nil {
 		return nil, err
 	}
 	if itemKinds[file.Leaf.Item.Tag] == "" {
@@ -163,65 +155,15 @@ func (f *receiptFile) proveDecision(chain Hash, known *epochs) error {
 	return known.prove(&f.Decision, f.proof)
 }
 
-// hash returns the leaf's hash, in which an event's id, nonce and seal stand for its bytes.
-func (l txLeaf) hash() Hash {
+// read returns the leaf's hash, and its event if it has one. An event's id, nonce and seal stand for its bytes.
+func (l txLeaf) read() (Hash, *SignedEvent, error) {
 	if itemKinds[l.Item.Tag] != "event" {
-		return leafHash(canonical(l))
+		return leafHash(canonical(l)), nil, nil
 	}
-	covered := []any{0, l.Item.Bytes}
-	if signed, err := decodeSignedEvent(l.Item.Bytes, payloadOptional); err == nil {
-		covered = []any{l.Item.Tag, []any{signed.Event.ID(), signed.Nonce, signed.Seal.hash()}}
+	signed, err := decodeSignedEvent(l.Item.Bytes, payloadOptional)
+	if err != nil {
+		return Hash{}, nil, err
 	}
-	return leafHash(canonical([]any{l.Index, l.Author, l.Outcome, covered}))
-}
-
-type signedStatement struct {
-	_         struct{} `cbor:",toarray"`
-	Statement []cbor.RawMessage
-	Author    uint8
-	Signature []byte
-}
-
-// identify returns the id of a proven item. Of other items than events, the function reads only what the id covers.
-func (i item) identify() (Hash, *SignedEvent, error) {
-	switch kind := itemKinds[i.Tag]; kind {
-	case "event":
-		signed, err := decodeSignedEvent(i.Bytes, payloadOptional)
-		if err != nil {
-			return Hash{}, nil, err
-		}
-		return signed.Event.ID(), signed, nil
-	case "report":
-		var report signedStatement
-		err := decodeCBOR(i.Bytes, itemBytesMax, &report)
-		return tagged("log-report-id", canonical([]any{report.Statement, report.Author})), nil, err
-	case "evidence":
-		id, err := evidenceID(i.Bytes)
-		return id, nil, err
-	default:
-		var signed struct {
-			Content    []byte
-			Signatures []Signature
-		}
-		err := decodeProto(i.Bytes, itemBytesMax, kind, &signed)
-		return tagged(kind+"-id", signed.Content), nil, err
-	}
-}
-
-func evidenceID(data []byte) (Hash, error) {
-	const batchHeaders = 5
-	var evidence struct {
-		_    struct{} `cbor:",toarray"`
-		Tag  uint8
-		Pair [2]signedStatement
-	}
-	if decodeCBOR(data, itemBytesMax, &evidence) != nil || len(evidence.Pair[0].Statement) < 4 {
-		return Hash{}, refuse("wire.malformed", "the evidence is malformed")
-	}
-	first := evidence.Pair[0]
-	chain, epoch, slot := first.Statement[0], first.Statement[1], first.Statement[2]
-	if evidence.Tag == batchHeaders {
-		epoch, slot = first.Statement[2], first.Statement[3]
-	}
-	return tagged("evidence", canonical([]any{evidence.Tag, chain, epoch, first.Author, slot})), nil
+	covered := []any{l.Item.Tag, []any{signed.Event.ID(), signed.Nonce, signed.Seal.hash()}}
+	return leafHash(canonical([]any{l.Index, l.Author, l.Outcome, covered})), signed, nil
 }

@@ -1,7 +1,6 @@
 package cybermesh
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -39,7 +38,6 @@ type EventRecord struct {
 	EventID     []byte
 	Outcome     Outcome
 	DecidedAtMs uint64
-	_           struct{}
 	Subject     *Subject
 	Nonce       []byte
 	// Migration is the content that took effect instead of the producer's, if an operator replaced it.
@@ -88,8 +86,8 @@ func DecodeValue[Value EventRecord | RuleRecord](leaf *Leaf) (value Value, err e
 	return value, err
 }
 
-// DecodeEvent decodes [Leaf.Event].
-func DecodeEvent(data []byte) (Event, error) { return decodeEvent(data, payloadRequired) }
+// DecodeEvent decodes [Leaf.Event]. Its texts may contain any character, so escape them before showing them.
+func DecodeEvent(data []byte) (Event, error) { return readEvent(data, payloadRequired) }
 
 type controlRecord struct {
 	Leaf          *Leaf
@@ -217,7 +215,7 @@ func newVerifier(data []byte, chain Hash, topics []string) (*verifier, error) {
 			return nil, fmt.Errorf("%s is not a topic of the chain's records, such as control.events.v1", topic)
 		}
 	}
-	return &verifier{genesis: opened, epochs: newEpochs(opened, chain, nil), positions: positions, outboxes: map[uint64]outbox{}}, nil
+	return &verifier{genesis: opened, epochs: newEpochs(&opened.head, chain, nil), positions: positions, outboxes: map[uint64]outbox{}}, nil
 }
 
 func (v *verifier) judgeEpochChange(data []byte) (Status, error) {
@@ -252,7 +250,7 @@ func (v *verifier) judgeCommits(data []byte) (Status, error) {
 		err = v.epochs.prove(d, proof)
 	}
 	if CodeOf(err) == "receipt.epoch_unknown" {
-		return Refused, cmp.Or(checkNotTooNew(v.epochs.newest().protocol), errUnproven)
+		return Refused, errUnproven
 	} else if err != nil {
 		return Refused, err
 	}

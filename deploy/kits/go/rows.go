@@ -57,12 +57,12 @@ func (r *rows) read(ctx context.Context, name, tenant, key string, now time.Time
 
 func (r *rows) fetchEpochs(ctx context.Context) error {
 	if r.known == nil {
-		body, err := r.get(ctx, "/v1/genesis")
-		opened, invalid := openGenesis(body, r.chain)
-		if err := cmp.Or(err, invalid); err != nil {
+		first := new(head)
+		body, err := r.get(ctx, "/v1/genesis/head")
+		if err := cmp.Or(err, decodeCBOR(body, genesisBytesMax, first), first.check(r.chain)); err != nil {
 			return err
 		}
-		r.known = newEpochs(opened, r.chain, nil)
+		r.known = newEpochs(first, r.chain, nil)
 	}
 	for {
 		var page struct {
@@ -114,7 +114,7 @@ type jsonProof struct {
 	Path                         [][]byte
 }
 
-// prove returns the decision, unless its proof is invalid or rests on retired keys.
+// prove returns the decision, unless its proof is invalid or belongs to a past epoch.
 func (j jsonProof) prove(chain Hash, known *epochs) (*decision, error) {
 	d, encoded := new(decision), union{Tag: 1, Content: j.Certificate}
 	if len(j.Newer) > 0 {
@@ -130,7 +130,7 @@ func (j jsonProof) prove(chain Hash, known *epochs) (*decision, error) {
 		return nil, err
 	}
 	if known.hasEnded(proof.Top.Epoch) && !proof.Top.endsEpoch() {
-		return nil, refuse("receipt.epoch_ended", "the certificate rests on retired keys")
+		return nil, refuse("receipt.epoch_ended", "the certificate belongs to a past epoch")
 	}
 	return d, nil
 }

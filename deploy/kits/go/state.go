@@ -37,21 +37,14 @@ type stateProof struct {
 	}
 }
 
-func (p *stateProof) UnmarshalCBOR(data []byte) error {
-	type fields stateProof
-	return decodeVersioned(data, 2, (*fields)(p))
-}
-
 // verifyState checks the proof of a row against a proven decision. The caller compares the key.
 func verifyState(data []byte, d *decision) (*stateProof, error) {
 	p := new(stateProof)
-	if err := decodeCBOR(data, 1<<20+32<<10, p); err != nil {
+	if err := cmp.Or(decodeCBOR(data, 1<<20+32<<10, p), checkFormat(p.Version)); err != nil {
 		return nil, err
 	}
 	scope, _, hasScope := bytes.Cut(p.Key[min(1, len(p.Key)):], []byte{0})
 	switch {
-	case p.Version != 2:
-		return nil, refuse("wire.version", "the state proof has version %d", p.Version)
 	case !hasScope || len(scope) == 0 || len(scope) > 192 || !utf8.Valid(scope):
 		return nil, refuse("state_proof.form", "the key has no scope")
 	case p.Height != d.Height:

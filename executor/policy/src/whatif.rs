@@ -18,6 +18,7 @@ use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1::RuleRecord;
+use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, ItemId, Kid, Refusal};
@@ -37,8 +38,8 @@ pub enum WhatIfError {
     /// The period has more subjects than [`Limits::entries`] allows.
     #[error("the replay needs more than {0} rows in memory")]
     TooLarge(usize),
-    /// A decided event has a format that this program does not know.
-    #[error("cannot decode a decided event: {0}")]
+    /// This program does not know the protocol version of a block, or the form of an event.
+    #[error("cannot replay the events: {0}")]
     Event(#[from] Refusal),
     /// The executor has failed.
     #[error(transparent)]
@@ -144,6 +145,7 @@ impl<'a> WhatIf<'a> {
 
     /// Replays the next block. The caller also passes the empty blocks, because rules end in them.
     pub fn block(&mut self, decision: &Decision, items: &[TxLeaf]) -> Result<(), WhatIfError> {
+        check_not_too_new(decision.protocol_version)?;
         let now_ms = decision.time_us.get() / 1000;
         for run in &mut self.runs {
             run.replay.advance(decision.height, now_ms)?;

@@ -217,7 +217,7 @@ fn malformed_proofs_are_refused() {
     let leaf = StateLeaf { key: key_hash(b"x"), value: Digest::ZERO };
     present.refused(|proof| proof.neighbour = Some(leaf), Code::StateProofForm);
     present.refused(|proof| proof.key = StateKey::default(), Code::StateProofForm);
-    present.refused(|proof| proof.version = 1, Code::WireVersion);
+    present.refused(|proof| proof.version = 0, Code::WireVersion);
     present.refused(|proof| proof.value = None, Code::StateProofRoot);
     present.refused(|proof| proof.siblings = List::default(), Code::StateProofRoot);
     let long = digests(&present.proof, |siblings| siblings.resize(256, Digest::ZERO));

@@ -9,7 +9,7 @@
 //!
 //! # Guarantees
 //!
-//! - A sink receives only records that a quorum certified, in order and without a gap. The witness of a trial
+//! - A sink receives only records that a quorum certified, in order and without a gap. The canary of a trial
 //!   also arrives before its place.
 //! - A position passes a record only after the system has accepted it, or after it is stored as a dead letter.
 //!   A record that does not fit its envelope may only be logged, so that no producer can stop a sink with such records.

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cybermesh_client::{Cluster, Detail, HeightSource};
-use cybermesh_model::rows::{KeyRow, RowName, decode};
+use cybermesh_model::rows::{KeyRow, RowName};
 use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
 use cybermesh_service::metrics::start_alone;
@@ -158,7 +158,7 @@ async fn check_registration(cluster: &Cluster, sink: &str, kid: Kid) -> Result<(
             return Ok(());
         }
     };
-    let row = proven_row.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
+    let row = proven_row.read::<KeyRow>()?;
     if row.is_some_and(|row| row.role == Role::Service && row.at(proven_row.decision.height).is_some()) {
         return Ok(());
     }

@@ -263,7 +263,8 @@ mod tests {
     use super::*;
     use crate::encryption::BatchKeys;
 
-    const DECIDED: Fate = Fate::Decided { outcome: Code::EventApplied, height: 1 };
+    const DECIDED: Fate =
+        Fate::Decided { outcome: cybermesh_proto::Outcome::of(Code::EventApplied), height: 1 };
 
     fn kid() -> Kid {
         Kid(sha256(&[b"gateway"]))

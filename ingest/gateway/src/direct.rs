@@ -174,7 +174,7 @@ async fn socket_counters(
                         );
                         Failure { exit: Exit::Unhealthy, ..Failure::usage(what, remedy) }
                     })?;
-                    state.stream.top.saturating_add(1).max(state.stream.low)
+                    state.stream.top.saturating_add(1)
                 }
             };
             Counter::create(&path, signer.kid(), *stream, first_seq)?;

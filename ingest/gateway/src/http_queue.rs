@@ -52,7 +52,7 @@ pub(crate) struct Report {
     /// The records that are not mapped yet, and the events that are not final.
     pub(crate) pending: usize,
     /// The number of final events for each outcome.
-    pub(crate) outcomes: BTreeMap<&'static str, usize>,
+    pub(crate) outcomes: BTreeMap<String, usize>,
     pub(crate) events: Vec<Decided>,
     pub(crate) refusals: Vec<Refused>,
 }
@@ -61,7 +61,7 @@ pub(crate) struct Report {
 pub(crate) struct Decided {
     record: usize,
     pub(crate) id: String,
-    outcome: &'static str,
+    outcome: String,
     height: u64,
 }
 
@@ -85,7 +85,7 @@ impl Report {
 
     fn add_decided(&mut self, event: Decided) {
         self.pending = self.pending.saturating_sub(1);
-        let count = self.outcomes.entry(event.outcome).or_default();
+        let count = self.outcomes.entry(event.outcome.clone()).or_default();
         *count = count.saturating_add(1);
         if self.events.len() < LISTED_EVENTS_MAX {
             self.events.push(event);
@@ -261,7 +261,7 @@ fn report_fates(
     for ((mapped, event), fate) in batch.into_iter().zip(events).zip(fates) {
         match fate {
             Fate::Decided { outcome, height } => {
-                let (record, id, outcome) = (mapped.record, event.id.to_string(), outcome.name());
+                let (record, id, outcome) = (mapped.record, event.id.to_string(), outcome.to_string());
                 mapped
                     .report
                     .send_modify(|report| report.add_decided(Decided { record, id, outcome, height }));

@@ -33,7 +33,7 @@ use crate::tally::Tally;
 use crate::times::parse_time;
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
-const VERSION: u8 = 6;
+const VERSION: u8 = 1;
 /// A record gives at most 16 events, a small part of a batch. `each` ignores further items.
 pub const RECORD_EVENTS_MAX: usize = 16;
 /// All fields of a mapped event but its payload take less than 4 KiB.

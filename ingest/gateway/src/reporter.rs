@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::schedule::{Periods, Schedule};
-use cybermesh_client::{KeySigner, UnsignedEvent, send, sign_bundle};
+use cybermesh_client::{KeySigner, UnsignedEvent, read_row, send, sign_bundle};
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::RowName;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::SourceReport;
 use cybermesh_proto::message::source_event;
+use cybermesh_proto::wire::Blob;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::metrics::added;
@@ -92,9 +93,7 @@ impl<'a> Reporter<'a> {
     async fn report(&self, parameters: &mut Parameters) -> Result<bool, Failure> {
         let cluster = self.signer.cluster.beginning_at(None);
         let row = cluster.client().await?.row(RowName::Parameters.key(), 0).await?;
-        if let Some(current) = row.read()? {
-            *parameters = current;
-        }
+        *parameters = parameters_or(row.proof.value.as_ref().map(Blob::as_slice), *parameters);
 
         let Counts { read, filtered, refused, dropped, .. } = self.source.tally.counts();
         let unread_age_ms = self.source.tally.unread_age_ms();
@@ -113,10 +112,15 @@ impl<'a> Reporter<'a> {
         let within = Duration::from_millis(periods(parameters).receipt_wait_ms());
         let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &item, within).await?;
         match sent.proven.verified.outcome {
-            Code::AgentApplied => Ok(unread_age_ms > parameters.max_age_ms),
-            code => Err(unapplied(Refusal::new(code, "a block has refused it"))),
+            outcome if outcome == Code::AgentApplied => Ok(unread_age_ms > parameters.max_age_ms),
+            outcome => Err(unapplied(outcome.refusal("the report"))),
         }
     }
+}
+
+/// Decodes the row of the parameters. A later version may add one, which must not end the reports.
+fn parameters_or(row: Option<&[u8]>, previous: Parameters) -> Parameters {
+    row.and_then(|value| read_row(value).ok()).unwrap_or(previous)
 }
 
 fn periods(parameters: &Parameters) -> Periods {
@@ -154,4 +158,24 @@ pub(crate) fn update_metrics(
             }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::wire::encode_canonical;
+
+    use super::{Parameters, parameters_or};
+
+    #[test]
+    fn row_with_a_new_parameter_keeps_the_previous_parameters() {
+        let previous = Parameters { max_age_ms: 7, ..Parameters::default() };
+        let mut values: Vec<u64> = Parameters::TABLE.iter().map(|(_, default, ..)| *default).collect();
+        assert_eq!(
+            parameters_or(Some(encode_canonical(&values).as_slice()), previous),
+            Parameters::default()
+        );
+
+        values.push(1);
+        assert_eq!(parameters_or(Some(encode_canonical(&values).as_slice()), previous), previous);
+    }
 }

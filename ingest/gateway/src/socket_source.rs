@@ -218,7 +218,7 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
         Ok(Err(failure))
             if matches!(
                 failure.refusal_code(),
-                Some(Code::ReaderNoKey | Code::KeyToken | Code::ProtocolTooNew)
+                Some(Code::ReaderNoKey | Code::KeyToken | Code::WireVersion)
             ) =>
         {
             let code = failure.refusal_code().unwrap_or(Code::KeyToken);

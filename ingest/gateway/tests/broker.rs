@@ -91,7 +91,7 @@ impl Chain for TestChain {
             let fate = if is_outrun {
                 Fate::NumberTaken
             } else {
-                Fate::Decided { outcome: Code::EventApplied, height: 1 }
+                Fate::Decided { outcome: cybermesh_proto::Outcome::of(Code::EventApplied), height: 1 }
             };
             Ok(vec![fate; events.len()])
         })

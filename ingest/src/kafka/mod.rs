@@ -20,7 +20,7 @@ pub use embedded::{EmbeddedBroker, is_embedded};
 pub use group::{Committed, Group, Rebalance};
 pub use producer::Sender;
 pub use reader::{Polled, Reader};
-pub use scan::{PartitionScan, purge, read_at, scan};
+pub use scan::{purge, read_at, scan};
 pub use text::is_decoding_broker_text;
 pub use topics::{TopicSpec, ensure_topics, missing_topics, review_topics};
 

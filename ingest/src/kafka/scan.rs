@@ -59,58 +59,6 @@ pub fn scan(
     Ok(())
 }
 
-/// Reads one partition at a time, up to the end that the partition had when the reading began.
-pub struct PartitionScan {
-    reader: Reader,
-    /// The assigned partition and its end.
-    assigned: Option<(TopicPartition, u64)>,
-}
-
-impl PartitionScan {
-    /// Creates a scan without a partition.
-    pub fn new(connection: &Connection) -> Result<Self, KafkaError> {
-        Ok(Self { reader: Reader::new(connection, GROUP, true)?, assigned: None })
-    }
-
-    /// Turns to `offset` of a partition, or to the start of the log if the offset is outside the log.
-    pub fn seek(&mut self, tp: TopicPartition, offset: u64) -> Result<(), KafkaError> {
-        self.unassign()?;
-        let (low, high) = self.reader.watermarks(&tp)?;
-        let offset = if (low..=high).contains(&offset) { offset } else { low };
-        if offset < high {
-            self.reader.assign(&tp, offset)?;
-            self.assigned = Some((tp, high));
-        }
-        Ok(())
-    }
-
-    /// Returns the next committed record, or `None` at the end.
-    pub fn next_record(&mut self) -> Result<Option<Record>, KafkaError> {
-        let started = Instant::now();
-        while let Some((tp, end)) = &self.assigned {
-            if let Polled::Record(from, record) = self.reader.poll(POLL_TIMEOUT)?
-                && from == *tp
-            {
-                if record.offset.saturating_add(1) >= *end {
-                    self.unassign()?;
-                }
-                return Ok(Some(record));
-            }
-            // The last offsets may be transaction markers, which the client never delivers.
-            if self.reader.positions()?.get(tp).is_some_and(|next| next >= end) {
-                self.unassign()?;
-            } else if started.elapsed() > REQUEST_TIMEOUT {
-                return Err(Error::MessageConsumption(RDKafkaErrorCode::OperationTimedOut).into());
-            }
-        }
-        Ok(None)
-    }
-
-    fn unassign(&mut self) -> Result<(), KafkaError> {
-        self.assigned.take().map_or(Ok(()), |(tp, _)| self.reader.unassign(&tp))
-    }
-}
-
 /// Returns the record at `offset`, if it exists.
 pub fn read_at(
     connection: &Connection,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use cybermesh_client::{Client, ClientError};
 use cybermesh_proto::event_type::AGENT_ENFORCED;
 use cybermesh_proto::message::{Enforcement, agent_event};
-use cybermesh_proto::{Code, Refusal};
+use cybermesh_proto::{Code, Outcome, Refusal};
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -33,16 +33,16 @@ impl Acknowledgement {
     pub(crate) async fn send(&self, member: &Member) -> Result<(), ClientError> {
         let within = SUBMIT_TIMEOUT + Duration::from_millis(self.wait_ms);
         match timeout(within, self.outcome(member)).await.unwrap_or(Ok(None))? {
-            Some(Code::AgentApplied) => Ok(()),
-            Some(code) => {
-                let refusal = Refusal::new(code, "the chain has not applied the acknowledgement");
+            Some(outcome) if outcome == Code::AgentApplied => Ok(()),
+            Some(outcome) => {
+                let refusal = outcome.refusal("the acknowledgement");
                 Err(ClientError::Refused { node: self.node.name.clone(), refusal })
             }
             None => Err(silent(&self.node, "the acknowledgement got no receipt in time")),
         }
     }
 
-    async fn outcome(&self, member: &Member) -> Result<Option<Code>, ClientError> {
+    async fn outcome(&self, member: &Member) -> Result<Option<Outcome>, ClientError> {
         let (path, ticket) = (&member.membership.path, &member.membership.ticket);
         let payload = self.enforcement.to_message(ticket.genesis).encode_to_vec();
         let event =

@@ -30,6 +30,7 @@ use cybermesh_proto::{Code, Digest, Height, Refusal};
 /// Changes may have 16,384 rows more than the old and the new subtree together, for rules that came and went in
 /// between. All rows are cheaper than more changes.
 const PASSING_ROWS_MAX: u64 = 16 * 1024;
+const UNREADABLE: &str = "the rules are unproven: a row is forged, or needs a newer agent";
 
 /// The proven rows of an agent at one height. A set shares each list with its predecessor until that list changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -333,7 +334,10 @@ impl Update {
                 None => None,
                 // A second download of all rows shares the rows that the agent has.
                 Some(_) if leaf == held.tree.value_hash(&self.id, &hash) => held.rows.get(&hash).cloned(),
-                Some(value) => Some(Row::decode(&self.id, value).map_err(|_| self.false_rows())?),
+                Some(value) => Some(
+                    Row::decode(&self.id, value)
+                        .map_err(|_| Refusal::new(Code::StateProofRoot, UNREADABLE))?,
+                ),
             };
             self.changes.insert(hash, row);
             writes.push((key, value));

@@ -220,7 +220,7 @@ impl Link {
             visit.logged_in = Instant::now();
         }
         let decision = visit.client.prove(Some(proven), 0).await;
-        // An epoch change retires keys, even if the decisions after it are too new for this agent.
+        // An epoch change retires keys, even if the decisions after it stay unproven.
         let epochs = visit.client.light_client().memory();
         if epochs.ends.len() > self.epochs.ends.len() {
             tracing::info!(event = "agent_epoch", epoch = epochs.ends.len());
@@ -295,10 +295,6 @@ pub(crate) fn describe(error: &ClientError) -> (&'static str, String) {
         ClientError::Refused { refusal, .. } | ClientError::InvalidReply { refusal, .. } => {
             (refusal.code.name(), shortened(&refusal.note))
         }
-        ClientError::TooNew { refusal, .. } => (
-            refusal.code.name(),
-            format!("upgrade the agent, which keeps its last rules: {}", shortened(&refusal.note)),
-        ),
         ClientError::Unreachable { cause, .. } | ClientError::Undecided { cause, .. } => {
             ("unreachable", shortened(cause))
         }
@@ -322,6 +318,9 @@ fn log_failed_save(saved: Result<(), Failure>) {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_proto::consensus::Decision;
+    use cybermesh_proto::wire::decode_canonical;
+
     use super::*;
 
     #[test]
@@ -332,13 +331,10 @@ mod tests {
     }
 
     #[test]
-    fn too_new_reply_asks_for_an_upgrade_and_costs_the_node_no_rest() {
-        let error = ClientError::invalid_reply("node-1", Refusal::new(Code::ProtocolTooNew, "version 18"));
-        let (code, cause) = describe(&error);
-        assert!(
-            error.is_outage() && code == "protocol.too_new" && cause.starts_with("upgrade the agent"),
-            "{cause}"
-        );
+    fn reply_of_an_unknown_format_is_called_unproven() {
+        let refusal = decode_canonical::<Decision>(&[0x81, 2]).unwrap_err();
+        let (code, cause) = describe(&ClientError::invalid_reply("node-1", refusal));
+        assert!(code == "wire.version" && cause.contains("unproven"), "{cause}");
     }
 
     #[test]

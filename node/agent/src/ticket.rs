@@ -195,23 +195,29 @@ mod as_hex {
     }
 }
 
-/// Writes each end as `[height, "hash of the decision", size of the audit log]`.
+/// Writes each end as `[height, "hash of the decision", "hash of the next validators"]`.
 mod ends_as_hex {
-    use cybermesh_proto::{Count, DecisionHash, Digest, Height};
+    use cybermesh_proto::{DecisionHash, Digest, Height};
     use cybermesh_verify::EpochEnd;
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>(ends: &[EpochEnd], serializer: S) -> Result<S::Ok, S::Error> {
-        serializer
-            .collect_seq(ends.iter().map(|end| (end.height, end.decision.0.to_string(), end.audit_log_size)))
+        let texts =
+            ends.iter().map(|end| (end.height, end.decision.0.to_string(), end.next_validators.to_string()));
+        serializer.collect_seq(texts)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<EpochEnd>, D::Error> {
+        let hash =
+            |text: &str| Digest::from_hex(text).ok_or_else(|| D::Error::custom("a hash has 64 hex digits"));
         let mut ends = Vec::new();
-        for (height, hash, audit_log_size) in Vec::<(Height, String, Count)>::deserialize(deserializer)? {
-            let hash = Digest::from_hex(&hash).ok_or_else(|| D::Error::custom("a hash has 64 hex digits"))?;
-            ends.push(EpochEnd { height, decision: DecisionHash(hash), audit_log_size });
+        for (height, last, next) in Vec::<(Height, String, String)>::deserialize(deserializer)? {
+            ends.push(EpochEnd {
+                height,
+                decision: DecisionHash(hash(&last)?),
+                next_validators: hash(&next)?,
+            });
         }
         Ok(ends)
     }
@@ -219,7 +225,7 @@ mod ends_as_hex {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use cybermesh_proto::{Count, DecisionHash, Digest, Height};
+    use cybermesh_proto::{DecisionHash, Digest, Height};
 
     use super::*;
 
@@ -236,7 +242,11 @@ pub(crate) mod tests {
             peers: true,
             genesis: ChainId(Digest::new([genesis; 32])),
             network: "dev".into(),
-            epoch_ends: vec![EpochEnd { height: Height::new(5), decision, audit_log_size: Count::new(3) }],
+            epoch_ends: vec![EpochEnd {
+                height: Height::new(5),
+                decision,
+                next_validators: Digest::new([3; 32]),
+            }],
             nodes: vec![node(1), node(2)],
             authority: None,
         };

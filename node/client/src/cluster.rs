@@ -58,12 +58,10 @@ impl Cluster {
         self.query(async |mut client| client.read(&build).await).await
     }
 
-    /// Runs `query` on the first reachable node that has neither halted nor pruned the data, and whose reply is not
-    /// too new. One node can claim the latter without proof, so every other failure is reported first.
+    /// Runs `query` on the first reachable node that has neither halted nor pruned the data.
     pub async fn query<T>(&self, query: impl AsyncFn(Client) -> Result<T, Failure>) -> Result<T, Failure> {
         let mut unreachable = None;
         let mut pruned = None;
-        let mut too_new = None;
         let order = Order::new(self.nodes.len());
         let mut race = Race::new(&order, |node| self.connect(node));
         let mut tried = BTreeSet::new();
@@ -74,22 +72,17 @@ impl Cluster {
                 continue;
             }
             match connected {
-                Err(error @ ClientError::TooNew { .. }) => too_new = Some(error.into()),
                 Err(error) if error.is_outage() => unreachable = Some(error),
                 client => match query(client?).await {
                     Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => pruned = Some(failure),
                     Err(failure) if failure.refusal_code() == Some(Code::NodeHalted) => {
                         pruned = pruned.or(Some(failure));
                     }
-                    Err(failure) if failure.refusal_code() == Some(Code::ProtocolTooNew) => {
-                        too_new = Some(failure);
-                    }
                     result => return result,
                 },
             }
         }
-        let no_nodes =
-            || ClientError::Unreachable { node: "the cluster".into(), cause: "no node is configured".into() };
-        Err(pruned.or(unreachable.map(Failure::from)).or(too_new).unwrap_or_else(|| no_nodes().into()))
+        let no_nodes = || ClientError::unreachable("the cluster", "no node is configured");
+        Err(pruned.or(unreachable.map(Failure::from)).unwrap_or_else(|| no_nodes().into()))
     }
 }

@@ -43,14 +43,6 @@ pub enum ClientError {
         /// The check that failed.
         refusal: Refusal,
     },
-    /// The reply needs a newer program. The node is not to blame, but it may lie, so the client asks the next node.
-    #[error("the reply of {node} is too new, so upgrade this program: {refusal}")]
-    TooNew {
-        /// The node's name.
-        node: String,
-        /// The version that the reply needs.
-        refusal: Refusal,
-    },
 }
 
 impl ClientError {
@@ -76,7 +68,7 @@ impl ClientError {
     /// Returns whether the node serves no request of this client for now, so that the client asks the next node.
     pub fn is_outage(&self) -> bool {
         match self {
-            Self::Unreachable { .. } | Self::TooNew { .. } => true,
+            Self::Unreachable { .. } => true,
             Self::Refused { refusal, .. } => {
                 matches!(refusal.code, Code::NodeAuditLog | Code::NodeIssuerKeys)
             }
@@ -87,9 +79,6 @@ impl ClientError {
     /// Returns the error for a reply that a check has refused.
     #[must_use]
     pub fn invalid_reply(node: &str, refusal: Refusal) -> Self {
-        if refusal.code == Code::ProtocolTooNew {
-            return Self::TooNew { node: node.to_owned(), refusal };
-        }
         Self::InvalidReply { node: node.to_owned(), refusal }
     }
 }
@@ -97,38 +86,24 @@ impl ClientError {
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         match error {
-            ClientError::Unreachable { .. } => Self {
-                exit: Exit::Unhealthy,
-                what: error.to_string(),
-                because: None,
-                remedy: Some(
-                    "start the node, or choose another with --node; `cybermesh status` lists all nodes"
-                        .into(),
-                ),
-            },
-            ClientError::Undecided { .. } => Self {
-                exit: Exit::Unhealthy,
-                what: error.to_string(),
-                because: None,
-                remedy: Some(
-                    "see `cybermesh status`; ask for the outcome later with `cybermesh event why ID`".into(),
-                ),
-            },
+            ClientError::Unreachable { .. } => Self::unhealthy(
+                error.to_string(),
+                "start the node, or choose another with --node; `cybermesh status` lists all nodes",
+            ),
+            ClientError::Undecided { .. } => Self::unhealthy(
+                error.to_string(),
+                "see `cybermesh status`; ask for the outcome later with `cybermesh event why ID`",
+            ),
             ClientError::Refused { node, refusal } => Self {
                 exit: Exit::of(refusal.code),
                 what: format!("{node} refused the request"),
                 because: Some(refusal),
                 remedy: None,
             },
-            ClientError::TooNew { node, refusal } => Self::refused(format!("the reply of {node}"), refusal),
-            ClientError::InvalidReply { node, refusal } => Self {
-                exit: Exit::VerificationFailed,
-                what: format!("the reply of {node} failed verification and was discarded"),
-                because: Some(refusal),
-                remedy: Some(
-                    "query another node, and investigate this node and the network path to it".into(),
-                ),
-            },
+            ClientError::InvalidReply { node, refusal } => {
+                Self::refused(format!("the reply of {node} failed verification and was discarded"), refusal)
+                    .with_remedy("query another node, and investigate this node, its release and its network")
+            }
         }
     }
 }

@@ -219,8 +219,6 @@ fn unavailable(wanted: &str, failures: &[(Endpoint, ClientError)]) -> SourceErro
     // The advice comes first, because the log cuts long texts.
     let advice = if is_denied {
         " (heights need the role auditor for tenant `*`, without limits; a bridge needs the role bridge)"
-    } else if failures.iter().any(|(_, error)| matches!(error, ClientError::TooNew { .. })) {
-        " (protocol.too_new: upgrade this program)"
     } else {
         ""
     };

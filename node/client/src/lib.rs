@@ -5,7 +5,7 @@
 //! completeness of a range of keys.
 //!
 //! **Refusals**: the client refuses replies without a proof, from another chain or a past epoch, or to
-//! another request ([`ClientError::InvalidReply`]). A reply of a newer protocol version is [`ClientError::TooNew`].
+//! another request ([`ClientError::InvalidReply`]). A reply in an unknown format is as invalid as a false one.
 //!
 //! **Limits**: one node cannot prove that no newer decision exists, so every result includes its height and
 //! time.

@@ -65,7 +65,7 @@ pub enum Outcome {
     NotNeeded,
     /// A block has decided the redrive.
     Decided(Code),
-    /// No redrive can be built, for this reason.
+    /// No further redrive is sent, for this reason.
     Impossible(String),
     /// A request to a node has failed.
     Failed(ClientError),
@@ -187,7 +187,10 @@ async fn attempt(
     let outcomes = client.outcomes(submitted.iter().flatten().copied(), OUTCOME_WAIT).await;
     for (candidate, submitted) in open.iter_mut().zip(submitted) {
         candidate.outcome = match submitted.map(|id| (id, outcomes.get(&id))) {
-            Ok((_, Some(Ok(code)))) => Outcome::Decided(*code),
+            Ok((_, Some(Ok(decided)))) => match decided.code() {
+                Some(code) => Outcome::Decided(code),
+                None => Outcome::Impossible(format!("the redrive ended with the unknown outcome {decided}")),
+            },
             Ok((_, Some(Err(error)))) => Outcome::Failed(error.clone()),
             Ok((id, None)) => {
                 let (node, cause) = (client.name().to_owned(), "has no outcome yet".to_owned());
@@ -330,7 +333,7 @@ async fn read_from(
             let TxLeaf { index, outcome, item, .. } = client.check(decode_canonical(&leaf))?;
             next = index.get().saturating_add(1);
             if is_rejection(outcome)
-                && let Some(id) = item.identity().ok().and_then(|id| wanted.take(&id))
+                && let Some(id) = item.transaction_id().ok().and_then(|id| wanted.take(&id))
             {
                 let proof = of_height.clone().map(|proof| RejectionProof { leaf, tx_path, ..proof });
                 found.insert(id, proof.map(|proof| (outcome, item.bytes().to_vec(), proof)));

@@ -15,7 +15,7 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
+use cybermesh_proto::{ChainId, Code, Digest, ItemId, Outcome, Refusal};
 use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision};
 use cybermesh_verify::{EpochMemory, LightClient, PureRust, Trust, VerifiedReceipt};
 use futures::{StreamExt as _, stream};
@@ -45,6 +45,8 @@ pub struct ProvenRow {
 
 /// An item whose outcome is proven.
 pub struct ProvenItem {
+    /// The requested id, which is that of `item` or of `redriven`.
+    pub id: ItemId,
     /// The verified content of the receipt.
     pub verified: VerifiedReceipt,
     /// The signed event, or any other item as it was received.
@@ -63,7 +65,7 @@ impl Client {
         let name = node.name.clone();
         let answer = client.genesis(pb::GenesisRequest {}).await;
         let genesis = answer.map_err(|status| ClientError::from_status(&name, &status))?.into_inner().genesis;
-        let genesis = TrustedGenesis::open(&genesis, chain, &PureRust);
+        let genesis = TrustedGenesis::read(&genesis, chain);
         let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
         Ok(Self { name, channel, node: client, light_client: LightClient::new(genesis) })
     }
@@ -288,14 +290,14 @@ impl Client {
         &self,
         ids: impl Iterator<Item = ItemId>,
         wait: Duration,
-    ) -> BTreeMap<ItemId, Result<Code, ClientError>> {
+    ) -> BTreeMap<ItemId, Result<Outcome, ClientError>> {
         let started = Instant::now();
         let fetch = async |id: ItemId| {
             let wait_ms = wait.saturating_sub(started.elapsed()).as_millis().try_into().unwrap_or(u32::MAX);
             let request = pb::ItemRequest { wait_ms, receipt: false, ..receipt_request(id) };
             let reply = self.reply_of(self.node.clone().item(request).await);
-            let code = reply.map(|reply| Code::from_number(reply.decided?.outcome.try_into().ok()?));
-            Some((id, code.transpose()?))
+            let outcome = reply.map(|reply| u16::try_from(reply.decided?.outcome).ok().map(Outcome));
+            Some((id, outcome.transpose()?))
         };
         stream::iter(ids)
             .map(fetch)
@@ -325,7 +327,7 @@ impl Client {
         let trust = Trust { chain: self.light_client.genesis().chain(), memory: None, producer: None };
         let CheckedItem { verified, receipt, redriven } =
             self.check(replies::check_item(&bytes, id, trust, &PureRust))?;
-        Ok((ProvenItem { verified, item: receipt.leaf.item.clone(), redriven, receipt: bytes }, receipt))
+        Ok((ProvenItem { id, verified, item: receipt.leaf.item.clone(), redriven, receipt: bytes }, receipt))
     }
 
     /// Submits an item, and returns its id, or for a bundle the id of its first event. Admission is not proven;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cybermesh_proto::consensus::Item;
-use cybermesh_proto::{ChainId, Class, Code, Refusal};
+use cybermesh_proto::{ChainId, Class, Code};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Channels, Client, ClientError, Endpoint, ProvenItem};
@@ -53,16 +53,16 @@ pub async fn send(
         failures.insert(node, Setback::of(&attempt, until.saturating_duration_since(Instant::now())));
         let count = |wanted| failures.values().filter(|setback| **setback == wanted).count();
 
-        let is_final = attempt.as_ref().is_ok_and(|proven| proven.verified.outcome.class() == Class::Final);
+        let is_final = attempt.as_ref().is_ok_and(|proven| proven.verified.outcome.is_final());
         let attempt = attempt.map(|proven| Sent { proven, node: nodes[node].name.clone(), attempts });
         // The item itself may have ended the client's access, so this refusal says nothing about its outcome.
         if matches!(best, Err(ClientError::Undecided { .. })) && has_lost_access(&attempt) {
             break;
         }
 
-        // A node that is as old as this program never answers "too new", so a majority suffices. Up to f nodes may never answer.
+        // Up to f nodes may never answer.
         let is_refused = count(Setback::Refused) >= nodes.len() - (nodes.len() - 1) / 3;
-        if is_final || is_refused || 2 * count(Setback::TooNew) > nodes.len() {
+        if is_final || is_refused {
             return attempt;
         }
 
@@ -82,7 +82,6 @@ pub async fn send(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Setback {
     Refused,
-    TooNew,
     Unreachable,
     /// Another attempt may succeed.
     Passing,
@@ -91,7 +90,6 @@ enum Setback {
 impl Setback {
     fn of(attempt: &Result<ProvenItem, ClientError>, remaining: Duration) -> Self {
         match attempt {
-            Err(ClientError::TooNew { .. }) => Self::TooNew,
             Err(ClientError::Unreachable { .. }) => Self::Unreachable,
             Err(ClientError::Refused { refusal, .. }) if is_permanent(refusal.code) => {
                 let frees_in_time =
@@ -107,7 +105,7 @@ impl Setback {
 const fn rank(attempt: &Result<Sent, ClientError>) -> u8 {
     match attempt {
         Err(ClientError::Unreachable { .. }) => 0,
-        Err(ClientError::Refused { .. } | ClientError::InvalidReply { .. } | ClientError::TooNew { .. }) => 1,
+        Err(ClientError::Refused { .. } | ClientError::InvalidReply { .. }) => 1,
         Err(ClientError::Undecided { .. }) => 2,
         Ok(_) => 3,
     }
@@ -128,10 +126,6 @@ async fn try_node(
             _ => "has no outcome yet".to_owned(),
         },
         Err(error @ ClientError::InvalidReply { .. }) => return Err(error),
-        Err(ClientError::TooNew { node, refusal }) => {
-            let note = format!("{}; the node has accepted {id}, which may still be applied", refusal.note);
-            return Err(ClientError::TooNew { node, refusal: Refusal::new(refusal.code, note) });
-        }
         Err(error) => format!("then {error}"),
     };
     Err(ClientError::Undecided { node: node.name.clone(), id, cause })
@@ -165,6 +159,8 @@ pub(crate) fn is_permanent(code: Code) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_proto::Refusal;
+
     use super::*;
 
     #[test]
@@ -176,5 +172,6 @@ mod tests {
         assert!(setback(Code::QuotaExceeded, Some(4000)) == Setback::Passing);
         assert!(setback(Code::QuotaExceeded, Some(6000)) == Setback::Refused);
         assert!(setback(Code::MempoolFull, None) == Setback::Passing);
+        assert!(setback(Code::EventWindowFull, None) == Setback::Passing);
     }
 }

@@ -26,6 +26,5 @@ impl ProvenRow {
 /// Returns the first usable sequence number above all used numbers of a stream.
 pub async fn next_seq(client: &mut Client, producer: ProducerId<'_>, stream: u32) -> Result<u64, Failure> {
     let row = client.row(keys::stream(producer, stream), 0).await?;
-    let Some(stream) = row.read::<Stream>()? else { return Ok(1) };
-    Ok(stream.top.saturating_add(1).max(stream.low))
+    Ok(row.read::<Stream>()?.unwrap_or_default().top.saturating_add(1))
 }

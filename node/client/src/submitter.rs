@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::event::Bundle;
-use cybermesh_proto::{Code, Kid, Refusal};
+use cybermesh_proto::{Code, Kid, Outcome, Refusal};
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::{now_ms, now_us};
 use cybermesh_service::{Failure, traces};
@@ -32,7 +32,7 @@ pub enum Fate {
     /// The event has used its sequence number. Only the code and the height are the word of a node.
     Decided {
         /// The outcome.
-        outcome: Code,
+        outcome: Outcome,
         /// The height of the block.
         height: u64,
     },
@@ -199,7 +199,8 @@ fn first_open(batch: &mut [InFlight]) -> Vec<&mut InFlight> {
 fn on_refusal(bundle: &mut [&mut InFlight], refusal: &Refusal, state: &StreamState) {
     let is_alone = bundle.len() == 1;
     let exceeds_grant = refusal.code == Code::AuthzDenyLimits;
-    let has_culprit = exceeds_grant || (refusal.event.is_some() && refusal.code != Code::QuotaExceeded);
+    let must_wait = matches!(refusal.code, Code::QuotaExceeded | Code::EventWindowFull);
+    let has_culprit = exceeds_grant || (refusal.event.is_some() && !must_wait);
 
     for (open, position) in bundle.iter_mut().zip(0..=u8::MAX) {
         if has_culprit && (refusal.event == Some(position) || open.was_bundled_again) {
@@ -208,7 +209,7 @@ fn on_refusal(bundle: &mut [&mut InFlight], refusal: &Refusal, state: &StreamSta
         open.was_bundled_again |= has_culprit;
 
         open.fate = if exceeds_grant && is_alone {
-            let note = "the gateway's grant does not cover the event's clearance, layer or device";
+            let note = "the gateway's grant does not cover the event's type, clearance, layer or device";
             Some(Fate::Refused(Refusal::new(Code::AuthzDenyLimits, note)))
         } else {
             // A block judges an event that a new policy denies, so that its number leaves no gap.

@@ -10,22 +10,20 @@
 //! different outcome. The events of agents spend no value at all, so they get the executor's own check.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use cybermesh_executor::agent::{self, Moment};
-use cybermesh_executor::window::{SPAN, is_used, moves_at_once};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::CheckedItem;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Conduct, KeyRow, ProducerId, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream, keys,
-    read,
+    Chunk, Conduct, KeyRow, ProducerId, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space, Stream,
+    keys, read,
 };
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
-use cybermesh_proto::{ChainId, Code, Digest, Height, ItemId, Kid, Refusal};
+use cybermesh_proto::{ChainId, Code, Digest, Height, Kid, Refusal};
 use cybermesh_state::{StateError, StateReader};
 
 use crate::clock;
@@ -41,8 +39,8 @@ pub(crate) enum Spent {
     Refused(Refusal),
 }
 
-/// The unused sequence numbers at the end of each stream's window, so that a group of bundles reads a stream once.
-pub(crate) type FreshSeqs = BTreeMap<(Kid, u32), Range<u64>>;
+/// The highest number of each stream that takes all higher ones, so that a group of bundles reads a stream once.
+pub(crate) type FreshSeqs = BTreeMap<(Kid, u32), u64>;
 
 /// Checks an item with valid signatures against the state.
 pub(crate) fn check(
@@ -51,19 +49,22 @@ pub(crate) fn check(
     item: &CheckedItem,
     fresh: &mut FreshSeqs,
 ) -> Result<Spent, StateError> {
-    let code = match item.agent_event() {
-        Some(signed) => {
+    // The time of the next block is not known yet.
+    let now_ms = clock::now().get() / 1000;
+    let (code, retry_after_ms) = match (item.agent_event(), item.item().bundle()) {
+        (Some(signed), _) => {
             let rows = state.current();
-            // The time of the next block is not known yet.
-            let moment = Moment { chain, height: rows.height().next(), now_ms: clock::now().get() / 1000 };
-            agent::refusal(&rows, &Fast, moment, signed)?
+            let moment = Moment { chain, height: rows.height().next(), now_ms };
+            (agent::refusal(&rows, &Fast, moment, signed)?, None)
         }
-        None => outcome(state, item, fresh)?,
+        (None, Some(bundle)) => bundle_outcome(state, bundle, now_ms, fresh)?,
+        (None, None) => (outcome(state, item)?, None),
     };
     let Some(code) = code else { return Ok(Spent::No) };
     for (id, index) in item.ids().iter().zip(0..=u8::MAX) {
         if !state.has_final_outcome(id)? {
-            return Ok(Spent::Refused(item.blame(Refusal::new(code, explain(code, item, index)), index)));
+            let refusal = Refusal { retry_after_ms, ..Refusal::new(code, explain(code, item, index)) };
+            return Ok(Spent::Refused(item.blame(refusal, index)));
         }
     }
     Ok(Spent::Decided)
@@ -73,10 +74,7 @@ pub(crate) fn check(
 fn explain(code: Code, item: &CheckedItem, index: u8) -> String {
     let signed = item.item().bundle().and_then(|bundle| bundle.events().get(usize::from(index)));
     match (code, signed.map(|signed| signed.event())) {
-        _ if item.agent_event().is_some() => code.meaning().into(),
-        (Code::EventBeyondSpan, _) => {
-            "the event was already ordered once, and is still beyond the window of its stream".into()
-        }
+        _ if item.agent_event().is_some() || code == Code::EventWindowFull => code.meaning().into(),
         (Code::EventTooManyStreams, _) => format!("the producer already has {STREAMS_MAX} other streams"),
         (Code::RedriveRootUnknown | Code::AuthzDenyTenant, _) => {
             "the redrive was already ordered once, and would fail again".into()
@@ -91,16 +89,8 @@ fn explain(code: Code, item: &CheckedItem, index: u8) -> String {
 }
 
 /// Returns the outcome that the item would get, or `None` if the item can have an effect.
-fn outcome(
-    state: &StateReader,
-    item: &CheckedItem,
-    fresh: &mut FreshSeqs,
-) -> Result<Option<Code>, StateError> {
+fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, StateError> {
     Ok(match item.item() {
-        Item::Event(bytes) => {
-            let Ok(bundle) = bytes.bundle() else { return Ok(None) };
-            bundle_outcome(state, bundle, fresh)?
-        }
         Item::Governance(bytes) => {
             let Ok(signed) = SignedGovernance::decode(bytes.as_slice()) else { return Ok(None) };
             let until = signed.transaction().valid_until_height;
@@ -128,8 +118,8 @@ fn outcome(
                 _ => repeated_outcome(state, &signed, is_foreign)?,
             }
         }
-        // Only this node submits these kinds.
-        Item::Evidence(_) | Item::Report(_) => None,
+        // Bundles have their own check, and only this node submits the other kinds.
+        Item::Event(_) | Item::Evidence(_) | Item::Report(_) => None,
     })
 }
 
@@ -139,58 +129,42 @@ fn tenant_of(state: &StateReader, kid: &Kid) -> Result<Option<String>, StateErro
     Ok(key.map(|key| key.tenant.as_str().to_owned()))
 }
 
-/// Returns the reason why no event of a bundle can use its sequence number.
+/// Returns the reason why no event of a bundle can use its sequence number, and the time in ms until one can.
 fn bundle_outcome(
     state: &StateReader,
     bundle: &Bundle,
+    now_ms: u64,
     fresh: &mut FreshSeqs,
-) -> Result<Option<Code>, StateError> {
+) -> Result<(Option<Code>, Option<u64>), StateError> {
     let (kid, first) = (bundle.seal().producer(), bundle.first().event());
     let number = first.stream;
-    if fresh.get(&(kid, number)).is_some_and(|seqs| seqs.contains(&first.seq)) {
-        return Ok(None);
+    if fresh.get(&(kid, number)).is_some_and(|top| first.seq > *top) {
+        return Ok((None, None));
     }
+
     // The check of the bundle has compared this tenant with that of the key.
     let producer = ProducerId { tenant: &first.tenant, kid };
-    let Some(stream) = read::<Stream>(state, &keys::stream(producer, number))? else {
-        let conduct = read::<Conduct>(state, &keys::conduct(producer))?;
-        let is_full = conduct.is_some_and(|conduct| conduct.streams >= STREAMS_MAX);
-        // The second read detects a block that created this stream after the first read.
-        let is_refused = is_full && read::<Stream>(state, &keys::stream(producer, number))?.is_none();
-        return Ok(is_refused.then_some(Code::EventTooManyStreams));
+    let rows = state.current();
+    let Some(stream) = read::<Stream>(&rows, &keys::stream(producer, number))? else {
+        let conduct = read::<Conduct>(&rows, &keys::conduct(producer))?.unwrap_or_default();
+        return Ok(((conduct.streams >= STREAMS_MAX).then_some(Code::EventTooManyStreams), None));
     };
-    let seqs = stream.top.saturating_add(1).max(stream.low)..stream.low.saturating_add(SPAN);
-    fresh.insert((kid, number), seqs.clone());
-    for signed in bundle.events() {
-        let seq = signed.event().seq;
-        // The first event beyond the window decides for the later ones.
-        if seq >= seqs.end {
-            let is_early =
-                time_ms(state, state.newest().height)? < next_try_ms(state, &signed.id(), &stream)?;
-            let must_wait = is_early && !moves_at_once(&stream, seq);
-            return Ok(must_wait.then_some(Code::EventBeyondSpan));
-        }
-        if seq >= seqs.start || (seq >= stream.low && !is_used(state, producer, number, seq)?) {
-            return Ok(None);
+    let parameters = read::<Parameters>(&rows, &keys::single(Space::Parameters))?.unwrap_or_default();
+    let wait_ms = parameters.window_wait_ms(&stream, now_ms);
+    if wait_ms.is_none() {
+        fresh.insert((kid, number), stream.top);
+    }
+
+    let mut refusal = (Some(Code::EventSeqUsed), None);
+    for seq in bundle.events().iter().map(|signed| signed.event().seq).filter(|seq| *seq >= stream.low) {
+        let chunk = read::<Chunk>(&rows, &keys::chunk(producer, number, Chunk::place(seq).0))?;
+        if chunk.is_none() && wait_ms.is_some() {
+            refusal = (Some(Code::EventWindowFull), wait_ms);
+        } else if !stream.is_used(seq, chunk.as_ref()) {
+            return Ok((None, None));
         }
     }
-    Ok(Some(Code::EventSeqUsed))
-}
-
-/// Returns the chain time from which an event beyond the window is admitted.
-///
-/// The first copy is admitted at once, because it starts the gap timer of the window. A further copy is
-/// admitted when that timer expires. If no timer runs, a copy is admitted `gap_ms` after the previous copy,
-/// to restart the timer.
-fn next_try_ms(state: &StateReader, id: &ItemId, stream: &Stream) -> Result<u64, StateError> {
-    let Some(last) = state.positions_of(id)?.first().copied() else { return Ok(0) };
-    let tried_ms = time_ms(state, last.height)?;
-    let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
-    Ok(stream.beyond_since_ms.unwrap_or(tried_ms).saturating_add(parameters.gap_ms))
-}
-
-fn time_ms(state: &StateReader, height: Height) -> Result<u64, StateError> {
-    Ok(state.time_of(height)?.get() / 1000)
+    Ok(refusal)
 }
 
 /// Returns the outcome of a redrive that was already ordered and would again use no attempt.
@@ -268,40 +242,13 @@ mod tests {
     }
 
     #[test]
-    fn event_that_used_no_seq_is_readmitted_only_when_it_can_succeed() {
+    fn jump_is_admitted_and_a_stream_beyond_the_limit_is_not() {
         let mut node = TestNode::new();
-        // The first event of stream 1 moves the window, which resets the gap timer.
-        let slots = [(0, 2 * SPAN), (1, 2 * SPAN), (1, SPAN + 1)].into_iter().chain((1..=64).map(|n| (n, 1)));
-        let events: Vec<_> = slots.map(|(stream, seq)| event(&node, stream, seq)).collect();
+        let events: Vec<_> = (0..=64).map(|stream| event(&node, stream, 1 << 40)).collect();
         decide(&mut node, &events);
         let again = |(stream, seq)| answer(&node, event(&node, stream, seq));
-        let expected = ["event.beyond_span", "event.beyond_span", "event.too_many_streams"];
-        assert_eq!([(0, 2 * SPAN), (1, 2 * SPAN), (64, 1)].map(again), expected);
-        assert_eq!(again((1, SPAN + 1)), "admitted", "the window has reached the event");
-        assert_eq!(again((0, 3 * SPAN)), "admitted", "the event was never ordered");
-
-        let (state, id) = (&node.shared.state, checked(&node, events[0].clone()).id());
-        let next_try =
-            |beyond_since_ms| next_try_ms(state, &id, &Stream { beyond_since_ms, ..Stream::default() });
-        let gap_ms = Parameters::default().gap_ms;
-        assert_eq!(next_try(Some(5)).unwrap(), 5 + gap_ms);
-        assert_eq!(next_try(None).unwrap(), time_ms(state, Height::new(1)).unwrap() + gap_ms);
-    }
-
-    #[test]
-    fn event_beyond_the_window_is_admitted_again_once_a_quarter_of_the_window_is_used() {
-        let mut node = TestNode::new();
-        let far = event(&node, 0, SPAN + 1);
-        let id = checked(&node, far.clone()).id();
-        let key = keys::stream(ProducerId { tenant: "acme", kid: node.producer.key_list().kid() }, 0);
-        for (above, expected) in [(SPAN / 4 - 1, "event.beyond_span"), (SPAN / 4, "admitted")] {
-            let stream = Stream { above, top: above + 1, ..Stream::default() };
-            let mut block = block_writing(&node, vec![(key.clone(), Some(encode_canonical(&stream)))]);
-            let ordered = &mut block.applied.items[0];
-            (ordered.id, ordered.outcome) = (id, Code::EventBeyondSpan.number());
-            node.state.as_mut().unwrap().commit(&block.commit()).unwrap();
-            assert_eq!(answer(&node, far.clone()), expected);
-        }
+        let expected = ["known", "admitted", "admitted", "event.too_many_streams"];
+        assert_eq!([(0, 1 << 40), (0, 1), (0, 1 << 50), (64, 1 << 40)].map(again), expected);
     }
 
     fn bundle_of(node: &TestNode, seqs: std::ops::RangeInclusive<u64>) -> Item {
@@ -329,13 +276,37 @@ mod tests {
     }
 
     #[test]
-    fn bundle_that_was_ordered_beyond_the_window_waits_however_it_is_bundled_again() {
+    fn full_window_admits_only_unused_numbers_of_its_bitmaps_until_the_wait_ends() {
         let mut node = TestNode::new();
-        let decided = [bundle_of(&node, SPAN - 1..=SPAN + 2)];
-        decide(&mut node, &decided);
-        let bundles = [SPAN - 1..=SPAN + 2, SPAN + 1..=SPAN + 9, SPAN - 2..=SPAN + 2];
-        let answers = bundles.map(|seqs| answer(&node, bundle_of(&node, seqs)));
-        assert_eq!(answers, ["event.beyond_span", "event.beyond_span", "admitted"]);
+        let Parameters { chunks_max, gap_ms, .. } = Parameters::default();
+        let passed_ms = clock::now().get() / 1000;
+        let stream = Stream { top: 3072, chunks: chunks_max + 1, passed_ms, ..Stream::default() };
+        let mut chunk = Chunk::new(passed_ms, 0);
+        chunk.set(1023);
+        let producer = ProducerId { tenant: "acme", kid: node.producer.key_list().kid() };
+        let writes = vec![
+            (keys::stream(producer, 0), Some(encode_canonical(&stream))),
+            (keys::chunk(producer, 0, 2), Some(encode_canonical(&chunk))),
+        ];
+        let block = block_writing(&node, writes);
+        node.state.as_mut().unwrap().commit(&block.commit()).unwrap();
+
+        let bundles = [2047..=2048, 2048..=2049, 3072..=3072, 3072..=3073];
+        let expected = ["event.window_full", "admitted", "event.seq_used", "event.window_full"];
+        assert_eq!(bundles.map(|seqs| answer(&node, bundle_of(&node, seqs))), expected);
+
+        let item = bundle_of(&node, 3073..=3074);
+        let mut fresh = FreshSeqs::default();
+        let answers = [0, gap_ms - 1, gap_ms].map(|ms| {
+            bundle_outcome(&node.shared.state, item.bundle().unwrap(), passed_ms + ms, &mut fresh).unwrap()
+        });
+        let full = Some(Code::EventWindowFull);
+        assert_eq!(answers, [(full, Some(gap_ms)), (full, Some(1)), (None, None)]);
+
+        let dense = encode_canonical(&Stream { full: 1, ..stream });
+        let block = block_writing(&node, vec![(keys::stream(producer, 0), Some(dense))]);
+        node.state.as_mut().unwrap().commit(&block.commit()).unwrap();
+        assert_eq!(answer(&node, item), "admitted", "a full bitmap does not count");
     }
 
     fn redrive(node: &TestNode, tenant: &str, attempt: u32, height: u64) -> Item {

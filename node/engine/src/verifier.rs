@@ -150,7 +150,8 @@ fn decode_small(shared: &Shared, raw: &RawMessage) -> Result<Option<Input>, Refu
 fn reject(shared: &Shared, raw: &RawMessage, refusal: &Refusal) -> MessageAcceptance {
     shared.metrics.refused.with_label_values(&[raw.kind.name(), refusal.code.name()]).inc();
     // The engine does not know the peer's versions, so it cannot tell a newer format from a false claim of one.
-    if refusal.code == Code::ProtocolTooNew || shared.needed_protocol.get().is_some() {
+    let may_be_newer = matches!(refusal.code, Code::ProtocolTooNew | Code::WireVersion);
+    if may_be_newer || shared.needed_protocol.get().is_some() {
         // Each log statement has its own rate limit, so a peer without a penalty cannot hide other refusals.
         tracing::warn!(event = "refused", from = raw.from.0, kind = raw.kind.name(), refusal = %refusal);
         return MessageAcceptance::Ignore;
@@ -250,11 +251,11 @@ mod tests {
     use cybermesh_consensus::Outbound;
     use cybermesh_fixtures::keys::NamedSigner;
     use cybermesh_keys::sign_statement;
-    use cybermesh_proto::consensus::{HeartbeatStatement, VoteStatement};
+    use cybermesh_proto::consensus::{Committee, Decision, HeartbeatStatement, VoteStatement};
     use cybermesh_proto::keys::Algorithm;
     use cybermesh_proto::network::{MessageId, Peer};
     use cybermesh_proto::wire::encode_canonical;
-    use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs, ValidatorIndex, View};
+    use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
 
     use super::*;
     use crate::test_node::TestNode;
@@ -347,6 +348,34 @@ mod tests {
         raw.gossip_id = None;
         assert!(verify_small(&node.shared, &raw, |_| true).is_none());
         assert_eq!(*node.network.penalized.lock().unwrap(), [Peer(2)]);
+    }
+
+    #[test]
+    fn message_of_a_newer_version_or_format_is_refused_without_a_penalty() {
+        struct Only(Arc<Committee>);
+
+        impl codec::Committees for Only {
+            fn get(&self, _: Epoch) -> Option<Arc<Committee>> {
+                Some(Arc::clone(&self.0))
+            }
+
+            fn newest(&self) -> Epoch {
+                self.0.epoch
+            }
+        }
+
+        let node = TestNode::new();
+        let raw = RawMessage { gossip_id: None, ..heartbeat(&node, 1) };
+        let mut newer = Committee::clone(&node.shared.committees.current().unwrap());
+        newer.protocol = u32::MAX;
+        let inbound = decode_and_verify(raw.kind, &raw.bytes, &Only(Arc::new(newer)), &Fast);
+        let Inbound::Refused(of_version) = inbound else { panic!("the message was accepted") };
+        let of_format = decode_canonical::<Decision>(&[0x81, 9]).unwrap_err();
+
+        for refusal in [of_version, of_format] {
+            assert_eq!(reject(&node.shared, &raw, &refusal), MessageAcceptance::Ignore);
+        }
+        assert_eq!(*node.network.penalized.lock().unwrap(), []);
     }
 
     #[test]

@@ -101,7 +101,7 @@ fn members() -> Vec<Member> {
 }
 
 /// The newest protocol version of the honest node.
-const NEWEST: u32 = 17;
+const NEWEST: u32 = 1;
 
 fn program(max: u32) -> Program {
     Program { build: format!("build-{max}"), supported: Supported { min: NEWEST, max } }

@@ -1,7 +1,7 @@
 //! Snapshot files, which contain a genesis and the pieces of one snapshot.
 //!
 //! ```text
-//! "cybermesh snapshot 2\n" ‖ genesis ‖ head ‖ epoch changes ‖ blocks ‖ parts
+//! "cybermesh snapshot 1\n" ‖ genesis ‖ head ‖ epoch changes ‖ blocks ‖ parts
 //! ```
 //!
 //! Each element after the first line has a big-endian length of four bytes. The file needs no checksum and no
@@ -12,9 +12,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use cybermesh_proto::domain::Domain;
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
-use cybermesh_proto::hash::tagged;
 use cybermesh_proto::snapshot::SnapshotPiece;
 use cybermesh_proto::wire::{Wire as _, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Refusal};
@@ -23,7 +21,7 @@ use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart, Wante
 use tempfile::{NamedTempFile, TempPath};
 
 /// The first line of a file, with the version of the file format.
-const MAGIC: &[u8; 21] = b"cybermesh snapshot 2\n";
+const MAGIC: &[u8; 21] = b"cybermesh snapshot 1\n";
 
 /// A snapshot file whose head is verified. The parts are verified as they are read.
 pub struct SnapshotFile {
@@ -109,7 +107,7 @@ impl Frames {
         }
         // A file that ends within the first line fails at the next read, as a cut file.
         if !MAGIC.starts_with(&start) {
-            let note = "the first line is not `cybermesh snapshot 2`";
+            let note = "the first line is not `cybermesh snapshot 1`";
             return Err(frames.refused(Code::SnapshotFormat, "is not a snapshot of this version", note));
         }
         Ok(frames)
@@ -117,7 +115,8 @@ impl Frames {
 
     fn genesis(&mut self, trusted: ChainId) -> Result<TrustedGenesis, SetupError> {
         let bytes = self.frame(Genesis::BYTES_MAX)?;
-        let found = ChainId(tagged(Domain::GENESIS, &bytes));
+        let found =
+            decode_canonical::<Genesis>(&bytes).map_err(|refusal| self.damaged(refusal.note))?.chain();
         if found == trusted {
             return TrustedGenesis::open(&bytes, trusted, &PureRust).map_err(|refusal| {
                 self.refused(Code::SnapshotFormat, "is not a snapshot of this version", refusal.note)

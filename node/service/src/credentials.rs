@@ -12,6 +12,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use subtle::ConstantTimeEq as _;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::{Failure, files};
 
@@ -44,6 +45,16 @@ pub fn client_config(ca: Option<&Path>, identity: Option<(&Path, &Path)>) -> Res
     builder
         .with_client_auth_cert(certificates(certificate)?, secret)
         .map_err(|error| format!("cannot use {} with {}: {error}", key.display(), certificate.display()))
+}
+
+/// Returns a blocking HTTP client that trusts `roots`, or else the system's authorities. Each request needs a timeout.
+pub fn http_client(roots: Option<Vec<CertificateDer<'static>>>) -> ureq::Agent {
+    let roots = roots.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
+    let tls = TlsConfig::builder()
+        .root_certs(RootCerts::from(roots.iter().map(|root| Certificate::from_der(root).to_owned())))
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    // A redirect or a proxy would get the tokens in the headers.
+    ureq::Agent::config_builder().tls_config(tls.build()).max_redirects(0).proxy(None).build().into()
 }
 
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {

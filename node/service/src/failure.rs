@@ -24,7 +24,7 @@ pub enum Exit {
     NotFound = 5,
     /// A proof, a signature or a format is invalid.
     VerificationFailed = 6,
-    /// The data needs a newer program, so it is neither verified nor refuted.
+    /// A chain or a store needs a newer program to run it.
     TooNew = 7,
     /// The reader has closed the output pipe.
     ClosedPipe = EXIT_CLOSED_PIPE,
@@ -91,14 +91,14 @@ impl Failure {
         lines.join("\n")
     }
 
-    /// Creates an error for a verification that has failed, or that needs a newer program.
+    /// Creates an error for a check that has refused data.
     pub fn refused(what: impl Into<String>, refusal: Refusal) -> Self {
-        if refusal.code == Code::ProtocolTooNew {
-            let what = what.into();
-            let what = format!("too new for this program: {}", what.trim_start_matches("refused: "));
-            return Self { exit: Exit::TooNew, what, because: Some(refusal), remedy: None };
+        let mut what = what.into();
+        if refusal.code == Code::WireVersion {
+            what = format!("unproven: {}", what.trim_start_matches("refused: "));
         }
-        Self { exit: Exit::VerificationFailed, what: what.into(), because: Some(refusal), remedy: None }
+        let exit = if refusal.code == Code::ProtocolTooNew { Exit::TooNew } else { Exit::VerificationFailed };
+        Self { exit, what, because: Some(refusal), remedy: None }
     }
 
     /// Creates an error for a missing object.

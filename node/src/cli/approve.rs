@@ -5,8 +5,8 @@ use clap::builder::ArgPredicate;
 use cybermesh_answers::plural;
 use cybermesh_api::pb;
 use cybermesh_model::rows::Held;
-use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
+use cybermesh_proto::{Code, Outcome};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 
@@ -136,7 +136,7 @@ async fn approve_held_back(arguments: &Approve, policy: &str) -> Result<Answer, 
             &approval(pending, &payload)?,
         )?);
     }
-    let mut outcomes = vec![Code::EventSeqUsed; events.len()];
+    let mut outcomes = vec![Outcome::of(Code::EventSeqUsed); events.len()];
     for (outcome, id) in outcomes.iter_mut().zip(sender.decide_all(&events).await?) {
         *outcome = sender.outcome_at_own_node(id).await?;
     }

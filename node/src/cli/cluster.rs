@@ -99,13 +99,11 @@ pub(super) fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let ready = reports.iter().filter(|report| is_ready(report)).count();
     let unlisted = if nodes.is_single() { Vec::new() } else { unlisted(&reports) };
     let all = reports.len() + unlisted.len();
-    let is_too_old = reports.iter().any(|report| matches!(report.answer, Err(ClientError::TooNew { .. })));
     let has_begun = reports.iter().flat_map(|report| &report.answer).any(|(status, ..)| status.certified > 0);
     let headline = match newest {
         _ if conflict => {
             "SAFETY VIOLATION: two decisions are certified at one height; more validators are faulty than the cluster tolerates".into()
         }
-        _ if is_too_old && ready == 0 => "this program is too old for the chain; install a newer release".into(),
         Some(newest) => {
             format!("{ready} of {all} nodes ready; certified up to height {}", newest.height)
         }
@@ -194,7 +192,7 @@ fn line(report: &NodeReport) -> (Value, Vec<String>) {
         Err(error) => {
             let state = match error {
                 ClientError::Unreachable { .. } => "unreachable",
-                ClientError::TooNew { .. } => "too new",
+                ClientError::InvalidReply { .. } => "UNPROVEN",
                 _ => "REFUSED",
             };
             line_without_answer(node, state, error.to_string())

@@ -91,7 +91,7 @@ async fn record(
             return Err(Failure::unhealthy(format!("the outcome is {outcome}"), outcome.remedy()));
         }
         store.recorded(tenant, pseudonym)?;
-        rows.push(vec![pseudonym.clone(), proven.verified.item.to_string()]);
+        rows.push(vec![pseudonym.clone(), proven.id.to_string()]);
     }
     let answer = Answer::new(format!("{} erased", plural(rows.len(), "person")))
         .field("not covered", "addresses, names in free text such as Wazuh's full_log, decrypted copies, and backups of the store")

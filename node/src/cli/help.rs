@@ -11,13 +11,13 @@ use super::Arguments;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try and watch", &["dev", "status", "console"]),
     ("Investigate and respond", &["event", "top", "rule", "producer"]),
-    ("Proofs", &["state", "block", "receipt", "verify", "records"]),
+    ("Proofs", &["state", "block", "receipt", "verify", "audit"]),
     ("Policies and quotas", &["policy", "quota"]),
     ("Enforce rules", &["agent"]),
     ("Connect other systems", &["gateway", "forward", "bridge", "dlq"]),
     ("Run a node", &["start", "health", "doctor", "config", "snapshot", "rollback", "debug"]),
     ("Run a cluster", &["card", "init", "validators", "peers", "recover", "bench", "init-volumes", "hello"]),
-    ("Keys, governance and access", &["keys", "reader", "gov", "auth", "authz", "person", "audit"]),
+    ("Keys, governance and access", &["keys", "reader", "gov", "auth", "authz", "person"]),
     ("Reference", &["man", "completions"]),
 ];
 

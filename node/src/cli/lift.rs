@@ -136,12 +136,13 @@ async fn false_positive(
     for (step, event) in steps {
         let may_be_pending = allow_ms.is_some() && rows.is_empty() && is_wider(&subject, 16, 48);
         let proven = sender.decide(event).await?;
-        let result = match proven.verified.outcome {
-            Code::RuleUnknown => "none was left".into(),
-            Code::VerdictRecorded => "recorded; nothing else changed".into(),
-            code if !code.is_applied() => {
-                answer = answer.with_headline(format!("a step ended with {code}")).with_exit(Exit::Error);
-                format!("{} {}", code.meaning(), code.remedy())
+        let outcome = proven.verified.outcome;
+        let result = match outcome.code() {
+            Some(Code::RuleUnknown) => "none was left".into(),
+            Some(Code::VerdictRecorded) => "recorded; nothing else changed".into(),
+            _ if !outcome.is_applied() => {
+                answer = answer.with_headline(format!("a step ended with {outcome}")).with_exit(Exit::Error);
+                format!("{} {}", outcome.meaning(), outcome.remedy())
             }
             _ if may_be_pending && sender.proposed_by(&proven, &subject, scope).await?.is_some() => {
                 "pending; it needs a second operator".into()

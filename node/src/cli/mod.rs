@@ -45,7 +45,6 @@ mod pending;
 mod person;
 mod policy;
 mod reader;
-mod records;
 mod recover;
 mod rollback;
 mod rows;
@@ -132,7 +131,7 @@ enum Command {
     Health(health::Health),
     /// Diagnose a local node, and suggest a remedy for each problem.
     Doctor(doctor::Doctor),
-    /// List, export and verify the audit logs of the chain and of the nodes.
+    /// Follow the history; list, export and verify the audit logs.
     #[command(subcommand)]
     Audit(audit::Command),
     /// Collect diagnostics for a support request.
@@ -195,9 +194,6 @@ enum Command {
     /// List, show, retry and purge dead letters.
     #[command(subcommand)]
     Dlq(Box<dlq::Command>),
-    /// Save the records of `control.*` to files.
-    #[command(subcommand)]
-    Records(records::Command),
     /// Submit the events on Kafka to the cluster, and write its records to Kafka.
     ///
     /// The credential needs the role `bridge`. Run two or more bridges: they share the work through consumer groups.
@@ -251,7 +247,7 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Rollback(arguments) => rollback::run(&arguments),
         Command::Health(arguments) => health::run(&arguments),
         Command::Doctor(arguments) => doctor::run(&arguments),
-        Command::Audit(command) => audit::run(&command),
+        Command::Audit(command) => audit::run(&command, format),
         Command::Debug(command) => debug::run(&command),
         Command::Config(command) => config::run(&command),
         Command::Gov(command) => gov::run(command),
@@ -271,7 +267,6 @@ pub(crate) fn run(arguments: Arguments) -> ExitCode {
         Command::Quota(command) => policy::quota::run(&command),
         Command::Agent(arguments) => agent::run(*arguments),
         Command::Dlq(command) => dlq::run(&command),
-        Command::Records(command) => records::run(&command),
         Command::Bridge(arguments) => bridge::run(&arguments),
         Command::Forward(arguments) => forward::run(&arguments),
         Command::Gateway(arguments) => gateway::run(&arguments),

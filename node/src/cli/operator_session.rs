@@ -18,7 +18,7 @@ use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, SourceReport};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request, source_event};
 use cybermesh_proto::scope::is_tenant;
-use cybermesh_proto::{Code, ItemId};
+use cybermesh_proto::{Code, ItemId, Outcome};
 use cybermesh_server::home::OPERATOR_KEY;
 use cybermesh_service::Failure;
 use cybermesh_service::time::{format_duration, now_ms};
@@ -149,7 +149,7 @@ impl OperatorSession {
     ) -> Result<Answer, Failure> {
         let has_approvals = parameters(&mut self.client, 0).await?.1.approvals > 1;
         let proven = self.decide(event).await?;
-        let receivers = self.receivers_after(proven.verified.item, subject, scope);
+        let receivers = self.receivers_after(proven.id, subject, scope);
         let receivers = tokio::time::timeout(HINT_TIMEOUT, receivers).await.unwrap_or_default();
         let answer = report(&proven, done).optional("offered to", receivers);
         if !has_approvals || !is_applied(&proven) {
@@ -175,7 +175,7 @@ impl OperatorSession {
         subject: &Subject,
         scope: &str,
     ) -> Result<Option<pb::PendingRule>, Failure> {
-        self.outcome_at_own_node(request.verified.item).await?;
+        self.outcome_at_own_node(request.id).await?;
         let kid = self.producer.keys.key_list().kid();
         let expires_ms = (request.verified.time_us.get() / 1000).saturating_add(DAY_MS);
         let is_own = |pending: &pb::PendingRule| {
@@ -229,14 +229,13 @@ impl OperatorSession {
             let ids = ids_of(&bytes)?;
             let sent = outcome::deliver(&self.cluster, ItemKind::Event, bytes, self.within_s).await;
             // A node that lied about the number would get a second signed command, which it could release later.
-            let is_taken =
-                match sent.as_ref().map(|sent| sent.proven.verified.outcome).map_err(Failure::refusal_code) {
-                    Ok(Code::EventSeqTaken) => true,
-                    Ok(Code::EventSeqUsed) | Err(Some(Code::EventSeqUsed)) => {
-                        self.is_taken(seq, ids[0]).await?
-                    }
-                    _ => false,
-                };
+            let code =
+                sent.as_ref().map_or_else(Failure::refusal_code, |sent| sent.proven.verified.outcome.code());
+            let is_taken = match code {
+                Some(Code::EventSeqTaken) => sent.is_ok(),
+                Some(Code::EventSeqUsed) => self.is_taken(seq, ids[0]).await?,
+                _ => false,
+            };
             if !is_taken || attempts == ATTEMPTS_MAX {
                 return Ok(sent?.proven);
             }
@@ -312,14 +311,14 @@ impl OperatorSession {
         }
         drop(deliveries);
 
-        if let Some((_, id)) = newest {
+        if let Some((_, Some(id))) = newest {
             self.outcome_at_own_node(id).await?;
         }
         Ok(decided)
     }
 
     /// Waits for the proven outcome of a decided command.
-    pub(super) async fn outcome_at_own_node(&mut self, id: ItemId) -> Result<Code, Failure> {
+    pub(super) async fn outcome_at_own_node(&mut self, id: ItemId) -> Result<Outcome, Failure> {
         Ok(self.client.item(id, LAG_MS).await?.ok_or_else(lags)?.verified.outcome)
     }
 
@@ -330,7 +329,7 @@ impl OperatorSession {
         subject: &Subject,
         scope: &str,
     ) -> Option<String> {
-        self.outcome_at_own_node(command.verified.item).await.ok()?;
+        self.outcome_at_own_node(command.id).await.ok()?;
         let asked = self.client.ask(about(subject, Some(scope)));
         let answer = tokio::time::timeout(HINT_TIMEOUT, asked).await.ok()?.ok()?;
         if answer.as_of.as_ref()?.height < command.verified.height.get() {
@@ -399,7 +398,7 @@ pub(super) fn report(proven: &ProvenItem, done: String) -> Answer {
     if !is_applied(proven) {
         return answer;
     }
-    answer.with_headline(done).field("event id", proven.verified.item.to_string())
+    answer.with_headline(done).field("event id", proven.id.to_string())
 }
 
 #[cfg(test)]

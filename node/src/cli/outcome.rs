@@ -15,7 +15,7 @@ use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::receipt::Receipt as EncodedReceipt;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Code, Digest, ItemId, Refusal};
+use cybermesh_proto::{Code, Digest, ItemId, Outcome, Refusal};
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
@@ -119,7 +119,7 @@ fn send_bundle(arguments: &Send, bundle: &Bundle) -> Result<Answer, Failure> {
             let proven = client.item(id, NEIGHBOUR_WAIT_MS).await?.ok_or_else(|| no_outcome(&client, id))?;
             let (outcome, height) = (proven.verified.outcome, proven.verified.height);
             applied += usize::from(is_applied(outcome));
-            rows.push(vec![seq.to_string(), outcome.name().to_owned(), height.to_string(), id.to_string()]);
+            rows.push(vec![seq.to_string(), outcome.to_string(), height.to_string(), id.to_string()]);
         }
         let answer = Answer::new(format!("applied {applied} of {count} events"));
         let answer = answer.table("events", &["seq", "outcome", "height", "event"], rows);
@@ -291,7 +291,7 @@ fn with_weight(answer: Answer, subject: &pb::Subject, id: &str) -> Answer {
 /// Returns the item's event or, for a redrive, the redriven event.
 pub(super) fn event_of(proven: &ProvenItem) -> Result<Option<SignedEvent>, Failure> {
     let Item::Event(bytes) = &proven.item else { return Ok(proven.redriven.clone()) };
-    let event = SignedEvent::decode(bytes.as_slice());
+    let event = SignedEvent::read(bytes.as_slice());
     event.map(Some).map_err(|refusal| Failure::refused("cannot decode the decided event", refusal))
 }
 
@@ -330,35 +330,28 @@ pub(super) fn with_id(answer: Answer, kind: ItemKind, id: ItemId) -> Answer {
     if kind == ItemKind::Event { answer.json_field("event_id", id.to_string()) } else { answer }
 }
 
-fn is_applied(outcome: Code) -> bool {
-    pb::Outcome::new(outcome.number().into()).applied
+fn is_applied(outcome: Outcome) -> bool {
+    pb::Outcome::new(outcome.0.into()).applied
 }
 
 pub(super) fn describe(proven: &ProvenItem) -> Answer {
     let verified = &proven.verified;
     let outcome = verified.outcome;
-    let redriven = proven.redriven.as_ref().map(|event| event.id());
-    let (kind, item) = match redriven {
-        Some(event) => (ItemKind::Event, event),
-        None => (verified.kind, verified.item),
-    };
-    let certificate = match verified.assurance {
-        Assurance::Verified => format!("the certificate of height {}", verified.certified_height),
-        Assurance::RetiredKeys(epoch) => {
-            format!(
-                "the certificate of height {}, by keys of epoch {epoch}, which has ended",
-                verified.certified_height
-            )
-        }
-    };
-    let answer = Answer::new(format!("{} {item} ended with {outcome}", kind.name()));
-    let answer = with_id(answer, kind, item)
-        .field("outcome", outcome.name())
+    let kind = if proven.redriven.is_some() { ItemKind::Event } else { verified.kind };
+    let mut certificate = format!("the certificate of height {}", verified.certified_height);
+    if let Assurance::RetiredKeys(epoch) = verified.assurance {
+        certificate = format!("{certificate}, by keys of epoch {epoch}, which has ended");
+    }
+    let answer = Answer::new(format!("{} {} ended with {outcome}", kind.name(), proven.id));
+    let mut answer = with_id(answer, kind, proven.id)
+        .field("outcome", outcome.to_string())
         .field("meaning", outcome.meaning())
         .field_as("height", verified.height.to_string(), verified.height.get())
         .field_as("position", format!("{} in its block", verified.index), verified.index.get())
         .field_as("time", utc_from_ms(verified.time_us.get() / 1000), verified.time_us.get())
         .field("proven by", certificate);
-    let answer = if redriven.is_some() { answer.field("redrive", verified.item.to_string()) } else { answer };
+    if let (Some(_), Some(redrive)) = (&proven.redriven, verified.item) {
+        answer = answer.field("redrive", redrive.to_string());
+    }
     if is_applied(outcome) { answer } else { answer.field("do", outcome.remedy()).with_exit(Exit::Error) }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use cybermesh_client::{BundleSize, DRAFT_BYTES_MAX, Draft, Endpoints, OwnStream, UnsignedEvent};
-use cybermesh_keys::{Fast, KeySet, Signer as _};
+use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::event_type::{is_evidence, is_reserved};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;
@@ -41,7 +41,7 @@ impl<'a> LineSigner<'a> {
         endpoints: Endpoints,
     ) -> Result<Self, Failure> {
         let file = folder.join(GENESIS);
-        let genesis = TrustedGenesis::open(&files::read(&file, GENESIS_BYTES_MAX)?, endpoints.genesis, &Fast);
+        let genesis = TrustedGenesis::read(&files::read(&file, GENESIS_BYTES_MAX)?, endpoints.genesis);
         let genesis =
             genesis.map_err(|refusal| Failure::refused(format!("{} is invalid", file.display()), refusal))?;
         let founding = genesis.genesis().registry.iter().find(|key| key.key_list == *keys.key_list());

@@ -128,8 +128,21 @@ impl Table {
 /// Writes to standard output, and flushes it.
 pub(super) fn write_out(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
-    let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    let written = out.write_all(escaped(text).as_bytes()).and_then(|()| out.flush());
     written.map_err(|error| Failure::file(Path::new("standard output"), &error))
+}
+
+/// Escapes the control and reordering characters that JSON allows in its strings. All other output is printable already.
+fn escaped(text: &str) -> String {
+    let mut result = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character < '\x7f' || text_is_clean(character.encode_utf8(&mut [0; 4]), 1, 4) {
+            result.push(character);
+        } else {
+            result.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+        }
+    }
+    result
 }
 
 /// Replaces the control, invisible and reordering characters of a text that an attacker may have written.
@@ -194,8 +207,10 @@ mod tests {
     }
 
     #[test]
-    fn json_lines_keep_the_exact_values() {
-        let lines = table().to_lines(Format::Jsonl);
+    fn json_lines_keep_the_exact_values_and_escape_what_a_terminal_obeys() {
+        assert_eq!(escaped(&table().to_text()), table().to_text());
+        let lines = escaped(&table().to_lines(Format::Jsonl));
+        assert!(lines.is_ascii(), "{lines:?}");
         let first: Value = serde_json::from_str(lines.lines().next().unwrap()).unwrap();
         assert_eq!(first, json!({"title": HOSTILE, "per_hour": 7, "labels": {"user": "root"}}));
         assert_eq!(lines.lines().count(), 2);

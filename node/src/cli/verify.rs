@@ -4,38 +4,47 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::pb;
+use cybermesh_auditor::{Log, POLICY_BYTES_MAX, Policy, Totals, Witnessed};
 use cybermesh_keys::read_public_file;
-use cybermesh_proto::ChainId;
+use cybermesh_model::subject::Subject;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
+use cybermesh_proto::{ChainId, Code, Refusal};
 use cybermesh_server::console::verify_page;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::{
-    Assurance, EpochMemory, ProducerCheck, PureRust, Trust, VerifiedReceipt, verify_receipt,
+    Assurance, EpochMemory, Fork, ProducerCheck, PureRust, Trust, VerifiedReceipt, verify_receipt,
 };
 
 use super::agent_rows::with_content;
-use super::output::Answer;
-use super::records::{self, Records};
-use crate::cli::nodes::GenesisArg;
+use super::output::{Answer, plural, shown};
+use super::table::write_out;
+use crate::cli::nodes::{GenesisArg, as_of};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Verify a receipt (.cmr).
     ///
     /// The exit code is 0 only for a verified receipt. A receipt that is certified by the keys of a past
-    /// epoch gives exit code 6, unless --accept-retired-keys is set. A receipt of a newer protocol version gives
-    /// exit code 7: upgrade this program.
+    /// validator set gives exit code 6, unless --log proves it anew or --accept-retired-keys is set.
     Receipt(Receipt),
-    /// Verify that saved `control.*` records are authentic, complete and in order.
-    ///
-    /// Pass the folder of `cybermesh records save`. Alternatively, save each topic with
-    /// `kcat -C -e -q -b BROKER -t TOPIC -f '%t %p %o %S\n%s\n'`, the commits topic last. The command lists
-    /// each problem with its code, and then exits with code 6. Records of a newer protocol version give exit code 7.
+    /// Verify that the records in an auditor's folder are authentic and complete.
     Records(Records),
+    /// Verify the evidence of a fork (.cmf), which `audit follow` has kept.
+    Fork {
+        /// The evidence.
+        file: PathBuf,
+        /// Trust the epoch changes in this file of `verify receipt --memory`.
+        #[arg(long, value_name = "FILE")]
+        memory: Option<PathBuf>,
+        #[command(flatten)]
+        genesis: GenesisArg,
+    },
     /// Write verify.html, which verifies receipts in a browser without a network, and print its SHA-256.
     Page {
         /// The HTML file to create.
@@ -56,15 +65,48 @@ pub(super) struct Receipt {
     /// The producer's public keys (.pub), to check its own signatures as well.
     #[arg(long)]
     producer: Option<PathBuf>,
-    /// Accept a certificate of a past epoch.
+    /// Accept a certificate of past validators.
     #[arg(long)]
     accept_retired_keys: bool,
+    /// Demand the receipt's decision in this folder of `audit follow`. With --witnesses, its public part suffices.
+    #[arg(long, value_name = "DIR")]
+    log: Option<PathBuf>,
+    /// Also demand the cosignatures that this file names (C2SP tlog-policy).
+    #[arg(long, value_name = "POLICY", requires = "log")]
+    witnesses: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(super) struct Records {
+    /// The folder of `cybermesh audit follow --records`.
+    dir: PathBuf,
+    #[command(flatten)]
+    genesis: GenesisArg,
+    /// Also demand the cosignatures that this file names (C2SP tlog-policy).
+    #[arg(long, value_name = "POLICY")]
+    witnesses: Option<PathBuf>,
+    /// Trust the epoch changes in this file of `verify receipt --memory`.
+    #[arg(long, value_name = "FILE")]
+    memory: Option<PathBuf>,
+    /// Accept a folder whose client may read only some records. The chain cannot prove such a part complete.
+    #[arg(long)]
+    part: bool,
+    /// Accept records that begin as late as this height.
+    #[arg(long, value_name = "HEIGHT", default_value_t = 1)]
+    from: u64,
+    /// Also list the rules about this subject that were made and lifted. Write it as `rule list` shows it.
+    #[arg(long, value_name = "VALUE")]
+    subject: Option<String>,
+    /// Print only the records, as JSON lines. The exit code tells whether any is missing.
+    #[arg(long, conflicts_with = "subject")]
+    print: bool,
 }
 
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
     match command {
         Command::Receipt(receipt) => check(&receipt),
-        Command::Records(records) => records::check(&records, records.genesis.trusted()?),
+        Command::Records(records) => check_records(&records),
+        Command::Fork { file, memory, genesis } => check_fork(&file, memory.as_deref(), genesis.trusted()?),
         Command::Page { out } => write_page(&out),
     }
 }
@@ -84,46 +126,150 @@ fn write_page(out: &Path) -> Result<Answer, Failure> {
 
 fn check(arguments: &Receipt) -> Result<Answer, Failure> {
     let chain = arguments.genesis.trusted()?;
-    let memory = remembered(arguments, chain)?;
+    let stored = arguments.memory.as_ref().filter(|path| path.exists());
+    let memory = stored.map(|path| read_memory(path, chain)).transpose()?;
+    let mut known = memory.clone().unwrap_or_else(|| EpochMemory::new(chain));
+    let mut log = arguments.log.as_ref().map(|path| Log::open(path, &mut known)).transpose()?;
     let producer = arguments.producer.as_ref().map(|path| read_public_file(path)?.key_list()).transpose()?;
-    let trust = Trust { chain, memory: memory.as_ref(), producer: producer.as_ref() };
+    let trust = Trust { chain, memory: Some(&known), producer: producer.as_ref() };
+
     let bytes = files::read(&arguments.receipt, RECEIPT_BYTES_MAX)?;
-    let what = || format!("refused: {}", arguments.receipt.display());
-    let (verified, learned) =
-        verify_receipt(&bytes, trust, &PureRust).map_err(|refusal| Failure::refused(what(), refusal))?;
+    let refused = |refusal| unproven(&arguments.receipt, refusal);
+    let (mut verified, learned) = verify_receipt(&bytes, trust, &PureRust).map_err(refused)?;
+    let receipt: cybermesh_proto::receipt::Receipt = decode_canonical(&bytes).map_err(refused)?;
+    if log.as_ref().is_some_and(|log| log.is_current(&learned)) {
+        verified.assurance = Assurance::Verified;
+    }
     let mut answer = answer(&verified, arguments.accept_retired_keys);
-    let receipt = decode_canonical::<cybermesh_proto::receipt::Receipt>(&bytes).ok();
-    if let Some(signed) =
-        receipt.and_then(|receipt| receipt.leaf.item.event()).filter(|event| event.migrated().is_some())
-    {
+    if let Some(log) = &mut log {
+        answer = demand(answer, log, arguments.witnesses.as_deref(), &receipt.decision)?;
+    }
+    if let Some(signed) = receipt.leaf.item.event().filter(|event| event.migrated().is_some()) {
         let event = pb::Event::from(&*signed);
         answer = with_content(answer.field("event", &event.id), &event, &pb::EventDetails::new(&signed, 0));
     }
+
     let Some(path) = &arguments.memory else {
         return Ok(answer);
     };
-    let was_there = path.exists();
-    if !was_there || memory.as_ref() != Some(&learned) {
+    if memory.as_ref() != Some(&learned) {
         files::replace(path, &learned.to_bytes())?;
     }
-    let status = if was_there { "updated" } else { "created" };
+    let status = if memory.is_some() { "updated" } else { "created" };
     Ok(answer.field("memory", format!("{status}; ended epochs: {}", learned.ends.len())))
 }
 
-fn remembered(arguments: &Receipt, chain: ChainId) -> Result<Option<EpochMemory>, Failure> {
-    let Some(path) = &arguments.memory else {
-        return Ok(None);
-    };
-    if !path.exists() {
-        return Ok(Some(EpochMemory::new(chain)));
+/// Demands a decision in the log, and describes the log.
+fn demand(
+    mut answer: Answer,
+    log: &mut Log,
+    policy: Option<&Path>,
+    decision: &Decision,
+) -> Result<Answer, Failure> {
+    if let Some(policy) = policy {
+        let Witnessed { checkpoint, cosigned } = log.demand_witnesses(&read_policy(policy)?, decision)?;
+        let rows =
+            cosigned.into_iter().map(|(name, time)| vec![name, utc_from_ms(time.saturating_mul(1000))]);
+        answer = answer.field("origin", checkpoint.origin);
+        answer = answer.table("witnesses", &["witness", "cosigned"], rows.collect());
     }
-    let what = || format!("refused: {}", path.display());
+    log.demand(decision)?;
+    Ok(answer
+        .optional("log", log.top().ok().map(as_of))
+        .optional("fork", log.fork().as_deref().map(Path::display)))
+}
+
+fn check_records(arguments: &Records) -> Result<Answer, Failure> {
+    let chain = arguments.genesis.trusted()?;
+    let memory = arguments.memory.as_ref().map(|path| read_memory(path, chain)).transpose()?;
+    let mut known = memory.unwrap_or_else(|| EpochMemory::new(chain));
+    let mut log = Log::open(&arguments.dir, &mut known)?;
+    let top = log.top()?.clone();
+    let answer = demand(Answer::empty(), &mut log, arguments.witnesses.as_deref(), &top)?;
+    if !log.is_current(&known) {
+        return Err(unproven(
+            &arguments.dir,
+            Refusal::new(Code::LogUnproven, "the log rests on retired keys"),
+        ));
+    }
+
+    let mut rules = Vec::new();
+    let Totals { first, kept, made } = log.records(|decision, proven| {
+        let Some(leaf) = &proven.leaf else { return Ok(()) };
+        let record =
+            pb::Record::new(decision.height, decision.time_us.get() / 1000, proven.index as u32, leaf);
+        if arguments.print {
+            write_out(&format!("{}\n", record.to_json()))?;
+        }
+        rules.extend(arguments.subject.as_ref().and_then(|subject| rule_row(record, subject)));
+        Ok(())
+    })?;
+
+    let what = format!("{kept} of {} from height {first} to {}", plural(made, "record"), top.height);
+    if (kept < made && !arguments.part) || first.get() > arguments.from {
+        let note = format!("it has only {what}; --part and --from accept that");
+        return Err(unproven(&arguments.dir, Refusal::new(Code::RecordMissing, note)));
+    }
+    if arguments.print {
+        return Ok(Answer::empty());
+    }
+    Ok(answer
+        .with_headline(format!("verified: {what}"))
+        .json_field("records", kept)
+        .json_field("first", first.get())
+        .json_field("height", top.height.get())
+        .table("rules", &["height", "change", "rule", "scope", "until", "reason"], rules))
+}
+
+/// Describes the record of a rule, if it is about this subject.
+fn rule_row(record: pb::Record, subject: &str) -> Option<Vec<String>> {
+    let rule = record.rule?;
+    let attacker = Subject::parse("ip", subject).map(|address| address.of_attacker());
+    if rule.value != subject && attacker.is_none_or(|attacker| attacker.value.as_str() != rule.value) {
+        return None;
+    }
+    let what = format!("{} {} {}", ruleaction::of(rule.action), rule.kind, rule.value);
+    let how = if rule.lifted { "lifted" } else { "made" };
+    Some(vec![record.height.to_string(), how.into(), what, rule.scope, shown(rule.expires_at), rule.reason])
+}
+
+fn check_fork(file: &Path, memory: Option<&Path>, chain: ChainId) -> Result<Answer, Failure> {
+    let refused = |refusal| unproven(file, refusal);
+    let fork: Fork = decode_canonical(&files::read(file, Fork::BYTES_MAX)?).map_err(refused)?;
+    fork.check(chain, &PureRust).map_err(refused)?;
+
+    let mut memories = Vec::from_iter(memory.map(|path| read_memory(path, chain)).transpose()?);
+    let sides = [&fork.first, &fork.second];
+    for side in sides {
+        memories.push(side.check(&EpochMemory::new(chain), &PureRust).map_err(refused)?);
+    }
+    let is_retired = memories.iter().any(|known| sides.iter().any(|side| side.rests_on_retired_keys(known)));
+    let verdict = if is_retired { "rests on retired keys" } else { "verified" };
+    let describe = |decision: &Decision| {
+        format!("height {}, epoch {}, decision {}", decision.height, decision.epoch, decision.hash())
+    };
+    Ok(Answer::new(format!("{verdict}: a fork; keys of this chain's validators have signed two histories"))
+        .field("first", describe(&fork.first.decision))
+        .field("second", describe(&fork.second.decision)))
+}
+
+pub(super) fn read_memory(path: &Path, chain: ChainId) -> Result<EpochMemory, Failure> {
     let memory = EpochMemory::from_bytes(&files::read(path, EpochMemory::BYTES_MAX)?, chain);
-    memory.map(Some).map_err(|refusal| Failure::refused(what(), refusal))
+    memory.map_err(|refusal| Failure::refused(format!("refused: {}", path.display()), refusal))
+}
+
+pub(super) fn read_policy(path: &Path) -> Result<Policy, Failure> {
+    let policy = Policy::parse(&String::from_utf8_lossy(&files::read(path, POLICY_BYTES_MAX)?));
+    policy
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), "correct the witness policy"))
+}
+
+fn unproven(path: &Path, refusal: Refusal) -> Failure {
+    Failure::refused(format!("unproven: {}", path.display()), refusal)
 }
 
 fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
-    let what = format!("{} {} ended with {}", verified.kind.name(), verified.item, verified.outcome);
+    let what = format!("{} {} ended with {}", verified.kind.name(), shown(verified.item), verified.outcome);
     let answer = match verified.assurance {
         Assurance::Verified => Answer::new(format!("verified: {what}")),
         Assurance::RetiredKeys(epoch) => {
@@ -145,10 +291,14 @@ fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
     } else {
         answer
     };
-    super::outcome::with_id(answer, verified.kind, verified.item)
-        .field("outcome", verified.outcome.name())
+    let answer = match verified.item {
+        Some(id) => super::outcome::with_id(answer, verified.kind, id),
+        None => answer,
+    };
+    answer
+        .field("outcome", verified.outcome.to_string())
         .field("meaning", verified.outcome.meaning())
-        .field("item", verified.item.to_string())
+        .optional("item", verified.item)
         .field_as("height", verified.height.to_string(), verified.height.get())
         .field_as("position", format!("{} in its block", verified.index), verified.index.get())
         .field_as("time", utc_from_ms(verified.time_us.get() / 1000), verified.time_us.get())
@@ -156,4 +306,19 @@ fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
         .field("proven by", proven)
         .json_field("payload_left_out", verified.payload_left_out)
         .field("producer's own signature", producer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipv6_address_finds_the_rule_of_its_64() {
+        let rule = pb::Rule { kind: "cidr".into(), value: "2001:db8:0:1::/64".into(), ..Default::default() };
+        let record = pb::Record { rule: Some(rule), ..Default::default() };
+        let finds = |subject| rule_row(record.clone(), subject).is_some();
+        assert!(finds("2001:db8:0:1::/64"));
+        assert!(finds("2001:db8:0:1::7"));
+        assert!(!finds("2001:db8:0:2::7"));
+    }
 }

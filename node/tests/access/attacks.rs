@@ -218,12 +218,12 @@ fn items_and_records(world: &World, twin: &World) -> Guesses {
     let mut guesses = Vec::new();
     for height in world.heights() {
         let items = twin.tx_leaves(height);
-        let hashes: Vec<_> = world.tx_leaves(height).iter().map(TxLeaf::hash).collect();
+        let hashes: Vec<_> = world.tx_leaves(height).iter().map(|leaf| leaf.hash().unwrap()).collect();
         for (index, leaf) in items.iter().enumerate().filter(|(_, leaf)| contains(leaf.item.bytes(), NETWORK))
         {
             guesses.push((
                 format!("item with outcome {}", leaf.outcome),
-                root_with(hashes.clone(), index, leaf.hash()),
+                root_with(hashes.clone(), index, leaf.hash().unwrap()),
             ));
         }
         let [records, guessed] = [world, twin].map(|chain| chain.node.engine.state.outbox(height).unwrap());

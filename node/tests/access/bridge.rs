@@ -3,6 +3,7 @@
 use cybermesh_api::pb;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_proto::message::pb::control::v1::Grant;
 use cybermesh_proto::{Code, Height};
 use serde_json::json;
 
@@ -27,13 +28,15 @@ async fn bridge_gets_records_but_no_snapshot_no_items_and_no_secret() {
     let tokens = [
         node.register_key("bridge", vec![unlimited("bridge")]),
         node.register_key("limited", vec![grant("bridge", "acme")]),
+        node.register_key("typed", vec![Grant { types: vec!["*".into()], ..unlimited("bridge") }]),
         node.register_key("auditor", vec![unlimited("auditor")]),
     ];
     let local = serve(frozen(&node), settings()).await;
-    let [bridge, limited, auditor] = tokens.map(|token| local.with_token(&token));
+    let [bridge, limited, typed, auditor] = tokens.map(|token| local.with_token(&token));
 
     assert_eq!(heights(&bridge, false).await, OK);
     assert_eq!(heights(&limited, false).await, OUTSIDE_LIMITS);
+    assert_eq!(heights(&typed, false).await, OUTSIDE_LIMITS);
     assert_eq!(heights(&bridge, true).await, NO_PERMISSION);
     assert_eq!(heights(&auditor, true).await, OK);
 

@@ -31,6 +31,8 @@ impl Haul {
         let mut grpc = client.grpc().await;
         self.read_answers(client).await;
         self.add(grpc.audit_leaves(pb::AuditLeavesRequest::default()).await);
+        self.add(grpc.records(pb::RecordsRequest::default()).await);
+        self.add(grpc.tiles(pb::TilesRequest::default()).await);
         let mut from = vec![0];
         while !from.is_empty() {
             let request =

@@ -87,11 +87,13 @@ impl Member {
     }
 
     fn covers(&self, permission: &str, event: &Event) -> bool {
+        let patterns = [event.r#type.clone(), format!("{}.*", event.r#type.split('.').next().unwrap())];
         self.has_grant(permission, |grant| {
             (grant.tenant == "*" || grant.tenant == event.tenant)
                 && event.clearance <= grant.clearance
                 && event.layer <= grant.layer.unwrap_or(u32::MAX)
                 && (grant.device.is_empty() || grant.device == event.device_id)
+                && (grant.types.is_empty() || patterns.iter().any(|pattern| grant.types.contains(pattern)))
         })
     }
 
@@ -225,7 +227,7 @@ fn random_grant(rng: &mut Rng) -> Grant {
         clearance: *rng.pick(&[0, 1, 2, 3, u32::MAX]),
         layer: *rng.pick(&[None, None, Some(0), Some(3)]),
         device: (*rng.pick(&["", "", "", "sensor-1"])).into(),
-        expires_at_ms: 0,
+        ..Grant::default()
     }
 }
 
@@ -242,6 +244,8 @@ fn all_grants(rng: &mut Rng) -> Vec<Vec<Grant>> {
         vec![unlimited("auditor")],
         // This member reads every event, but not the secret, with which it could test guesses of the audit log.
         vec![unlimited("operator")],
+        vec![Grant { types: vec!["Evidence.*".into(), "Rule.Deny.v1".into()], ..unlimited("administrator") }],
+        vec![Grant { types: vec!["Anomaly.*".into()], ..unlimited("analyst") }, grant("viewer", "acme")],
     ];
     for _ in 0..RANDOM_MEMBERS {
         let count = rng.between(1, 3);

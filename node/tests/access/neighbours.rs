@@ -162,7 +162,7 @@ async fn block_search_and_receipts_have_exactly_the_visible_events_of_a_bundle()
                 pb::ItemRequest { id: id.0.as_bytes().to_vec(), receipt: true, ..Default::default() };
             let Some(decided) = grpc.item(request).await.unwrap().into_inner().decided else { continue };
             let Receipt { leaf, path, decision, .. } = decode_canonical(&decided.receipt).unwrap();
-            verify_inclusion(&leaf.hash(), leaf.index.get(), 4, &path, &decision.tx.root).unwrap();
+            verify_inclusion(&leaf.hash().unwrap(), leaf.index.get(), 4, &path, &decision.tx.root).unwrap();
             proven.push(leaf.item.bytes().to_vec());
         }
         assert_eq!(proven, expected);

@@ -127,6 +127,10 @@ impl World {
                 Grant { device: "sensor-1".into(), ..cleared("initech") },
                 Grant { layer: Some(0), ..cleared("*") },
             ],
+            vec![
+                Grant { types: vec!["Login.Failed.v1".into()], ..unlimited("viewer") },
+                Grant { types: vec!["Anomaly.*".into()], ..grant("viewer", "acme") },
+            ],
         ];
         let (mut actions, mut keys) = (Vec::new(), Vec::new());
         for (number, grants) in grants.into_iter().enumerate() {

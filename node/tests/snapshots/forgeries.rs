@@ -44,7 +44,7 @@ fn forged_heads_are_refused_in_the_first_and_in_later_epochs() {
                 forge(head);
             })
         };
-        assert_eq!(forged(|head| head.version += 1), Code::ProtocolTooNew);
+        assert_eq!(forged(|head| head.version += 1), Code::WireVersion);
         assert_eq!(forged(|head| head.decision.chain = ChainId(Digest::ZERO)), Code::SnapshotOtherChain);
         assert_eq!(forged(|head| head.decision.state_root = Digest::ZERO), Code::CertificateDecision);
         assert_eq!(

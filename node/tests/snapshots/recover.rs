@@ -2,9 +2,8 @@
 
 use std::fs;
 
-use cybermesh_executor::window::is_used;
 use cybermesh_keys::Signer as _;
-use cybermesh_model::rows::ProducerId;
+use cybermesh_model::rows::{ProducerId, Stream, keys, read};
 use cybermesh_server::home::Home;
 use serde_json::json;
 
@@ -44,7 +43,7 @@ async fn home_continues_the_snapshot_and_has_only_one_first_boot() {
         let state = stores.state.reader();
         let producer = ProducerId { tenant: "acme", kid: node.producer.key_list().kid() };
         assert_eq!(installed["state_root"], state.newest().state_root.to_string());
-        assert_eq!([4, 5].map(|seq| is_used(state, producer, 0, seq).unwrap()), [true, false]);
+        assert_eq!(read::<Stream>(state, &keys::stream(producer, 0)).unwrap().unwrap().top, 4);
     }
 }
 

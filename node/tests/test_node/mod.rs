@@ -97,7 +97,8 @@ fn first_state(genesis: &TrustedGenesis) -> GenesisState {
     rows.insert(key, Some(encode_canonical(&policies.with(revision).unwrap())));
 
     let writes = Vec::from_iter(rows);
-    let tree = Tree::default().update(&writes, |subtree| Secret::FIRST.salt(Height::ZERO, subtree)).unwrap();
+    let secret = Secret::first(genesis.genesis());
+    let tree = Tree::default().update(&writes, |subtree| secret.salt(Height::ZERO, subtree)).unwrap();
     let parent = Parent { state_root: tree.tree.root(), ..plain.parent };
     GenesisState { writes, tree, parent }
 }

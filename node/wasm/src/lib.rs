@@ -23,9 +23,8 @@ mod request;
 mod validators;
 
 use cybermesh_answers::pb;
-use cybermesh_proto::domain::Domain;
-use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::hash::tagged;
+use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
+use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Code, Refusal};
 use cybermesh_verify::replies::follow_epochs;
 use cybermesh_verify::{LightClient, PureRust};
@@ -64,10 +63,10 @@ impl Session {
     fn run(&mut self, request: Fields<'_>, bytes: &[u8]) -> Result<Value, Refusal> {
         match request.text("operation")? {
             "receipt" => receipt::report(request, bytes),
-            "genesis_hash" => Ok(tagged(Domain::GENESIS, bytes).to_string().into()),
+            "genesis_hash" => Ok(decode_canonical::<Genesis>(bytes)?.chain().to_string().into()),
             "open" => {
                 self.follower = None;
-                let genesis = TrustedGenesis::open(bytes, ChainId(request.digest("genesis")?), &PureRust)?;
+                let genesis = TrustedGenesis::read(bytes, ChainId(request.digest("genesis")?))?;
                 self.follower =
                     Some(Follower { light_client: LightClient::new(genesis), needs_epoch: false });
                 Ok(Value::Null)

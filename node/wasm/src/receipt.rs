@@ -3,7 +3,6 @@
 use cybermesh_answers::pb;
 use cybermesh_proto::consensus::{Item, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::genesis::Genesis;
 use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::receipt::{DecisionProof, Receipt};
 use cybermesh_proto::wire::decode_canonical;
@@ -18,7 +17,7 @@ use crate::request::Fields;
 
 /// The stages that the pages show, each with its steps.
 const STAGES: [(&str, &[Step]); 6] = [
-    ("outcome", &[Step::Encoding, Step::Outcome, Step::Item, Step::Producer]),
+    ("outcome", &[Step::Encoding, Step::Producer]),
     ("block", &[Step::Leaf]),
     ("decision", &[Step::History]),
     ("certificate", &[Step::Heights, Step::Certificate, Step::ProvenEnds]),
@@ -73,18 +72,17 @@ fn labels(state: StepState) -> (&'static str, Option<&'static str>) {
 
 fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Result<Value, Refusal> {
     let receipt: Receipt = decode_canonical(bytes)?;
-    let genesis: Genesis = decode_canonical(receipt.genesis.as_slice())?;
     let certificate = match &receipt.decision_proof {
         DecisionProof::Certificate(certificate) => certificate,
         DecisionProof::History(proof) => &proof.certificate,
     };
-    let set = validators(&receipt, &genesis, verified.certified_epoch);
+    let set = validators(&receipt, verified.certified_epoch);
     let signers = set.iter().enumerate().map(|(index, validator)| {
         let signed = certificate.attestations.signers.iter().any(|signer| signer.as_usize() == index);
         json!({ "name": validator.name.as_str(), "signed": signed })
     });
     let event = match &receipt.leaf.item {
-        Item::Event(bytes) => Some(SignedEvent::decode_in_leaf(&bytes.share())?),
+        Item::Event(bytes) => Some(SignedEvent::read_in_leaf(&bytes.share())?),
         other => other.event(),
     };
     let item = receipt.leaf.item.bytes();
@@ -98,15 +96,14 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         ProducerCheck::OtherKeys => "other keys",
         ProducerCheck::Valid => "holds",
     };
-    let scheme = genesis.scheme.name();
     Ok(json!({
         "ok": true,
         "code": Value::Null,
         "retired_epoch": retired_epoch,
         "kind": verified.kind.name(),
-        "item": verified.item.to_string(),
+        "item": verified.item.map(|id| id.to_string()),
         "item_offset": item_start + item.len() / 2,
-        "outcome": pb::Outcome::new(verified.outcome.number().into()),
+        "outcome": pb::Outcome::new(verified.outcome.0.into()),
         "event": event.as_deref().map(pb::Event::from),
         "details": event.as_ref().map(|event| pb::EventDetails::new(event, verified.time_us.get() / 1000)),
         "payload_left_out": verified.payload_left_out,
@@ -121,7 +118,7 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         "certified_epoch": verified.certified_epoch.get(),
         "signers": signers.collect::<Value>(),
         "quorum": set.q(),
-        "scheme": scheme,
+        "scheme": receipt.head.scheme.name(),
         "genesis": memory.chain.to_string(),
         "producer_check": producer_check,
         "memory_after": hex::encode(memory.to_bytes()),
@@ -129,7 +126,7 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
 }
 
 /// Returns the validators of an epoch to which a verified receipt leads.
-fn validators<'a>(receipt: &'a Receipt, genesis: &'a Genesis, epoch: Epoch) -> &'a ValidatorSet {
+fn validators(receipt: &Receipt, epoch: Epoch) -> &ValidatorSet {
     let start = receipt.epoch_changes.iter().find(|change| change.decision.epoch.next() == epoch);
-    start.map_or(&genesis.validators, |change| &change.next)
+    start.map_or(&receipt.head.validators, |change| &change.next)
 }

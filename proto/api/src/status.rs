@@ -80,7 +80,7 @@ pub fn kind(code: Code) -> tonic::Code {
         Code::MempoolFull | Code::MempoolShare | Code::ApiFull | Code::ApiRate | Code::AgentTooOften => {
             tonic::Code::ResourceExhausted
         }
-        Code::QuotaExceeded => tonic::Code::ResourceExhausted,
+        Code::QuotaExceeded | Code::EventWindowFull => tonic::Code::ResourceExhausted,
         Code::SignedEventBusNotProvisioned => tonic::Code::Unimplemented,
         Code::AgentNameTaken => tonic::Code::AlreadyExists,
         Code::AuthnDenyNoCredential

@@ -50,10 +50,10 @@ const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
 const TOKEN_KEY: &str = "use: sign\ned25519: ";
 const TOKEN_URI: &str = "\nuri: ";
 
-/// A valid file has at most four blocks of less than 1 KiB each.
+/// A valid file has at most three blocks of less than 1 KiB each.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
-/// A validator has 4 keys, the most of any role. Each key costs one key derivation.
-const BLOCKS_MAX: usize = 4;
+/// A validator has 3 keys, the most of any role. Each key costs one key derivation.
+const BLOCKS_MAX: usize = 3;
 
 /// Creates a key file, and fails if the file exists. A failed write removes the partial file.
 pub fn write_key_file(path: &Path, keys: &KeySet, passphrase: &str) -> Result<(), KeyError> {
@@ -190,7 +190,6 @@ fn check_block_header(header: &str, seed: &Seed) -> Result<Use, KeyError> {
     let mut lines = header.lines().map(str::trim).filter(|line| !line.is_empty());
     let purpose = match lines.next() {
         Some("use: sign") => Use::Sign,
-        Some("use: checkpoint") => Use::Checkpoint,
         Some("use: network") => Use::Network,
         _ => return Err(KeyError::format("a `use` line is missing or invalid")),
     };
@@ -239,7 +238,6 @@ fn role_from(word: Option<&str>) -> Result<KeyRole, KeyError> {
 const fn use_name(purpose: Use) -> &'static str {
     match purpose {
         Use::Sign => "sign",
-        Use::Checkpoint => "checkpoint",
         Use::Network => "network",
     }
 }

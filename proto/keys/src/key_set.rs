@@ -40,8 +40,6 @@ pub enum KeyRole {
 pub enum Use {
     /// Signs the owner's messages. These keys form the key list and determine its kid.
     Sign,
-    /// Cosigns checkpoints.
-    Checkpoint,
     /// Identifies a network peer.
     Network,
 }
@@ -94,12 +92,9 @@ impl KeyRole {
             Self::Service | Self::Agent | Self::Administrator => {
                 vec![sign(Algorithm::Ed25519), sign(Algorithm::MlDsa65)]
             }
-            Self::Validator => vec![
-                sign(Algorithm::Ed25519),
-                sign(Algorithm::MlDsa65),
-                (Use::Checkpoint, Algorithm::MlDsa44),
-                (Use::Network, Algorithm::Ed25519),
-            ],
+            Self::Validator => {
+                vec![sign(Algorithm::Ed25519), sign(Algorithm::MlDsa65), (Use::Network, Algorithm::Ed25519)]
+            }
         }
     }
 }
@@ -233,7 +228,6 @@ pub(crate) fn validator_of(name: &str, public: &[(Use, Algorithm, Vec<u8>)]) -> 
         })?,
         ed25519: fixed(key(Use::Sign, Algorithm::Ed25519)?)?,
         ml_dsa_65: fixed(key(Use::Sign, Algorithm::MlDsa65)?)?,
-        ml_dsa_44: fixed(key(Use::Checkpoint, Algorithm::MlDsa44)?)?,
         libp2p: fixed(key(Use::Network, Algorithm::Ed25519)?)?,
     })
 }

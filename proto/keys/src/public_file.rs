@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::key_set::{POSSESSION, validator_of};
 use crate::{Fast, FileKind, KeyError, KeyRole, KeySet, Signer as _, Use};
 
-/// Four keys in hex need less than 16 KiB.
+/// Three keys in hex need less than 16 KiB.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The public keys of one owner.

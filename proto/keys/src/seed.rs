@@ -80,6 +80,11 @@ impl Seed {
         })
     }
 
+    /// Signs a message of a foreign format, such as a checkpoint. Each call expands the seed.
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
+        self.expand()?.sign(message)
+    }
+
     /// Expands the seed once, so that ML-DSA does not repeat the expansion for each signature.
     pub(crate) fn expand(&self) -> Result<SigningKey, KeyError> {
         let library = |_| KeyError::Library { algorithm: self.algorithm.name() };

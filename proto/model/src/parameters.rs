@@ -3,7 +3,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::rows::row;
+use crate::rows::{Stream, row};
 
 macro_rules! parameters {
     ($($(#[$doc:meta])+ $name:ident: $default:literal in $min:literal..=$max:literal,)+) => {
@@ -69,8 +69,10 @@ parameters! {
     max_age_ms: 300_000 in 1_000..=31_536_000_000,
     /// The maximum time by which an event may be dated ahead of its block.
     ahead_ms: 300_000 in 60_000..=3_600_000,
-    /// The time that a stream's window waits before it closes unused sequence numbers.
-    gap_ms: 600_000 in 60_000..=86_400_000,
+    /// The time for which a skipped sequence number stays open at least.
+    gap_ms: 600_000 in 60_000..=3_600_000,
+    /// The number of bitmaps above a stream's lowest one from which a new bitmap closes the oldest holes.
+    chunks_max: 4_096 in 1..=65_536,
     /// The number of heights for which a validator does not lead after an offense.
     quarantine_heights: 10_000 in 100..=10_000_000,
     /// The number of subjects of one tenant above which its oldest rows are deleted.
@@ -92,6 +94,21 @@ impl Parameters {
     #[must_use]
     pub fn quiet_ms(&self) -> u64 {
         self.agent_ack_quiet_ms.max(self.agent_ack_min_ms)
+    }
+
+    /// Returns the time from which the oldest holes of a stream with several bitmaps may be closed.
+    #[must_use]
+    pub const fn closable_ms(&self, stream: &Stream) -> u64 {
+        stream.passed_ms.saturating_add(self.gap_ms)
+    }
+
+    /// Returns the time for which a full window refuses the numbers of chunks without a bitmap.
+    ///
+    /// Full bitmaps do not count, because decided events have paid for them.
+    #[must_use]
+    pub fn window_wait_ms(&self, stream: &Stream, now_ms: u64) -> Option<u64> {
+        let wait_ms = self.closable_ms(stream).saturating_sub(now_ms);
+        (stream.chunks.saturating_sub(stream.full) > self.chunks_max && wait_ms > 0).then_some(wait_ms)
     }
 
     /// The weight of an event's severity.

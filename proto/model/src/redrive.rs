@@ -4,7 +4,7 @@ use cybermesh_proto::audit::SeqRange;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Class, Code};
 
-use crate::rows::CHUNK_SEQS;
+use crate::rows::Chunk;
 
 /// The maximum number of redrive attempts for one sequence number.
 pub const ATTEMPTS_MAX: u32 = 5;
@@ -31,10 +31,6 @@ pub fn was_unused(range: &SeqRange, origin: &SignedEvent) -> bool {
     let event = origin.event();
     let within = (range.first.get()..=range.last.get()).contains(&event.seq);
     let here = range.kid == origin.producer() && range.stream == event.stream && within;
-    let offset = event.seq.saturating_sub(1) % CHUNK_SEQS;
-    let used = |bits: &[u8; 128]| {
-        let byte = usize::try_from(offset >> 3).ok().and_then(|at| bits.get(at)).copied().unwrap_or(u8::MAX);
-        byte & (1 << (offset & 7)) != 0
-    };
-    here && !range.bitmap.as_ref().is_some_and(|bitmap| used(&bitmap.0))
+    let offset = Chunk::place(event.seq).1;
+    here && !range.bitmap.is_some_and(|bits| Chunk { bits, since_ms: 0 }.contains(offset))
 }

@@ -1,7 +1,6 @@
 //! Decides which rule wins. See `docs/reference/effects.md`, section 7.
 //!
-//! The executor stores all rules side by side, and every reader ranks them with [`ranked`]. The Python kit has the
-//! same function, and `executor/tests/winner.json` tests both.
+//! The executor stores all rules side by side, and every reader ranks them with [`ranked`].
 
 use core::cmp::Reverse;
 

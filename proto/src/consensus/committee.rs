@@ -3,7 +3,6 @@
 use super::{Decision, ValidatorSet, quorum};
 use crate::keys::Scheme;
 use crate::planted::{Fault, planted};
-use crate::protocol::check_not_too_new;
 use crate::{BlockId, ChainId, Code, Digest, Epoch, Height, Refusal};
 
 /// The block that an epoch starts from. The root counts as certified in view 0.
@@ -68,7 +67,7 @@ impl Committee {
         Self::new(self.chain, self.epoch.next(), self.scheme, next, root, last.next_protocol_version)
     }
 
-    /// Refuses a message of another chain or epoch, or of too new a version, before any key is looked up.
+    /// Refuses a message of another chain or epoch, before any key is looked up.
     pub(crate) fn check_chain_and_epoch(&self, chain: ChainId, epoch: Epoch) -> Result<(), Refusal> {
         if chain != self.chain {
             return Err(Refusal::new(
@@ -81,7 +80,7 @@ impl Committee {
 
     pub(crate) fn check_epoch(&self, epoch: Epoch) -> Result<(), Refusal> {
         if epoch == self.epoch {
-            return check_not_too_new(self.protocol);
+            return Ok(());
         }
         Err(Refusal::new(
             Code::EpochOther,

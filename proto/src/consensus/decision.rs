@@ -35,7 +35,7 @@ pub struct Outbox {
 /// The result of one block.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Decision {
-    /// The format version, which is 2.
+    /// The format version, which is 1.
     #[serde(deserialize_with = "crate::wire::read_format::<_, { Decision::VERSION }>")]
     pub version: u16,
     /// The chain.
@@ -74,7 +74,7 @@ pub struct Decision {
 
 impl Decision {
     /// The format version that this code writes and reads.
-    pub const VERSION: u16 = 2;
+    pub const VERSION: u16 = 1;
 
     /// Returns the hash that validators attest and that the history contains.
     #[must_use]

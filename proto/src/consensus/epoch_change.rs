@@ -23,8 +23,16 @@ pub struct EpochChange {
 impl EpochChange {
     /// Verifies the epoch change with the old committee, and returns the next committee.
     pub fn follow(&self, old: &Committee, signatures: &dyn SignatureCheck) -> Result<Committee, Refusal> {
-        self.check(old, signatures)?;
+        self.check_above_root(old)?;
+        self.certificate.check_decision(&self.decision, old, signatures)?;
         Ok(old.after(&self.decision, self.next.clone()))
+    }
+
+    fn check_above_root(&self, committee: &Committee) -> Result<(), Refusal> {
+        committee.check_chain_and_epoch(self.decision.chain, self.decision.epoch)?;
+        ensure(self.decision.height > committee.root.height, Code::EpochChangeDecision, || {
+            "the last decision is not above the root of its epoch".into()
+        })
     }
 }
 
@@ -45,18 +53,13 @@ impl Wire for EpochChange {
 
 impl Checked for EpochChange {
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
-        committee.check_chain_and_epoch(self.decision.chain, self.decision.epoch)?;
-        let above = self.decision.height > committee.root.height;
-        ensure(above, Code::EpochChangeDecision, || {
-            "the last decision is not above the root of its epoch".into()
-        })?;
+        self.check_above_root(committee)?;
         self.certificate.check_form(committee)
     }
 
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-        self.check_form(committee)?;
-        self.certificate.check_decision(&self.decision, committee, signatures)?;
-        // An honest quorum names only safe sets. This check is defense in depth.
+        self.follow(committee, signatures)?;
+        // An honest quorum names only safe sets. Only nodes make this check, as a defense in depth.
         self.next.check(committee.scheme, signatures)
     }
 }

@@ -40,7 +40,7 @@ union!(Evidence {
     1 => Proposals(Pair<ProposalStatement>),
     2 => Votes(Pair<VoteStatement>),
     3 => Timeouts(Pair<TimeoutStatement>),
-    5 => Batches(Pair<BatchHeader>),
+    4 => Batches(Pair<BatchHeader>),
 });
 
 impl<S: Serialize> Serialize for Pair<S> {
@@ -119,7 +119,7 @@ impl Evidence {
             Self::Proposals(pair) => pair.identity(1),
             Self::Votes(pair) => pair.identity(2),
             Self::Timeouts(pair) => pair.identity(3),
-            Self::Batches(pair) => pair.identity(5),
+            Self::Batches(pair) => pair.identity(4),
         }
     }
 }

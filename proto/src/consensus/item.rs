@@ -60,9 +60,9 @@ impl Hash for EventBytes {
     }
 }
 
-/// The tag with which trees cover an event item that does not decode. No valid block has such an item, and batch
+/// The tag with which a batch's tree covers an event item that does not decode. No valid block has such an item, and batch
 /// validation can name its fault.
-pub(crate) const UNDECODABLE_TAG: u8 = 0;
+const UNDECODABLE_TAG: u8 = 0;
 
 /// An item of a batch, or the transaction in a leaf.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]

@@ -57,5 +57,3 @@ pub use validator_set::ValidatorSet;
 pub use vote::{Qc, Vote, VoteStatement};
 
 pub use crate::keys::Validator;
-
-pub(crate) use item::UNDECODABLE_TAG;

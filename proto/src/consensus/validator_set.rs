@@ -73,7 +73,6 @@ impl ValidatorSet {
             check_ed25519_key(&validator.ed25519.0, signatures)?;
             check_ed25519_key(&validator.libp2p.0, signatures)?;
             check_ml_dsa_key(&validator.ml_dsa_65.0)?;
-            check_ml_dsa_key(&validator.ml_dsa_44.0)?;
         }
         Ok(())
     }
@@ -81,9 +80,7 @@ impl ValidatorSet {
     /// Returns all keys of all validators. Each key must be unique in the set and in the genesis.
     pub(crate) fn all_keys(&self) -> impl Iterator<Item = &[u8]> {
         self.iter().flat_map(|validator| {
-            let post_quantum: [&[u8]; 2] = [&validator.ml_dsa_65.0, &validator.ml_dsa_44.0];
-            let classical: [&[u8]; 2] = [&validator.ed25519.0, &validator.libp2p.0];
-            classical.into_iter().chain(post_quantum)
+            [validator.ed25519.0.as_slice(), validator.libp2p.0.as_slice(), validator.ml_dsa_65.0.as_slice()]
         })
     }
 
@@ -111,7 +108,7 @@ impl ValidatorSet {
     }
 }
 
-/// Returns whether a name needs no escaping in tables, metrics and the cosigner lines of checkpoints.
+/// Returns whether a name needs no escaping in tables and metrics.
 fn label_is_valid(name: &str) -> bool {
     let valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
     !name.is_empty() && name.bytes().all(valid)
@@ -119,6 +116,6 @@ fn label_is_valid(name: &str) -> bool {
 
 impl Wire for ValidatorSet {
     const NAME: &'static str = "validator set";
-    /// The limit covers 128 validators of 3.4 KB.
+    /// The limit covers 128 validators of 2.1 KB.
     const BYTES_MAX: usize = 512 * 1024;
 }

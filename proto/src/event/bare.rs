@@ -5,24 +5,23 @@
 
 use prost::Message as _;
 
-use super::encoding::{EVENT, PAYLOAD_FIELD, split_around};
+use super::encoding::{EVENT, PAYLOAD_FIELD, check_event, check_framing, last_number, split_around};
 use super::fields::check_fields;
 use crate::domain::Domain;
-use crate::event_type::{is_evidence, is_exempt};
 use crate::hash::{sha256, tagged_parts};
-use crate::limits::EVENT_BYTES_MAX;
 use crate::message::pb::control::v1::Migration;
 use crate::message::pb::event::v1 as pb;
 use crate::refusal::ensure;
 use crate::wire::Bytes;
 use crate::{Code, Digest, ItemId, Kid, Refusal};
 
-/// A decoded event with valid fields. It proves nothing about its producer.
+/// A decoded event. It proves nothing about its producer.
 #[derive(Clone, PartialEq, Debug)]
 pub struct BareEvent {
     event: pb::Event,
     id: ItemId,
     pub(super) bytes: Bytes,
+    known_end: usize,
     migrated: Option<Box<Migrated>>,
 }
 
@@ -35,48 +34,66 @@ pub struct Migrated {
     pub from_version: u32,
 }
 
-/// Whether an event must have its payload.
+/// The checks of a decoder.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Payload {
-    Required,
-    MayBeLeftOut,
+pub(super) enum Checks {
+    /// All rules of admission that need no key.
+    Admission,
+    /// The framing and the payload's hash.
+    Framing,
+    /// The framing, and the payload's hash unless the payload is left out.
+    FramingInLeaf,
 }
 
 impl BareEvent {
     /// Decodes an event and checks its fields and its payload's hash. The event shares the buffer.
     pub fn decode(bytes: impl Into<Bytes>) -> Result<Self, Refusal> {
-        Self::decode_with(bytes.into(), Payload::Required)
+        Self::decode_with(bytes.into(), Checks::Admission)
     }
 
-    pub(super) fn decode_with(bytes: Bytes, payload: Payload) -> Result<Self, Refusal> {
-        EVENT.check(&bytes, EVENT_BYTES_MAX)?;
+    /// Reads a decided event with its payload. Its texts may contain any character, so escape them before showing them.
+    pub fn read(bytes: impl Into<Bytes>) -> Result<Self, Refusal> {
+        Self::decode_with(bytes.into(), Checks::Framing)
+    }
+
+    pub(super) fn decode_with(bytes: Bytes, checks: Checks) -> Result<Self, Refusal> {
+        let known_end =
+            if checks == Checks::Admission { check_event(&bytes)? } else { check_framing(&bytes)? };
         let event: pb::Event = EVENT.decode(&bytes)?;
-        check_fields(&event)?;
-        let is_left_out = payload == Payload::MayBeLeftOut && event.payload.is_empty();
+        if checks == Checks::Admission {
+            check_fields(&event)?;
+        }
+
+        let is_left_out = checks == Checks::FramingInLeaf
+            && event.payload.is_empty()
+            && Digest::from_slice(&event.content_sha256).is_some();
         let is_valid = is_left_out || event.content_sha256 == sha256(&[&event.payload]).as_bytes();
         ensure(is_valid, Code::EventContentHash, || "the payload does not match content_sha256".into())?;
-        Ok(Self { event, id: event_id(&bytes), bytes, migrated: None })
+        Ok(Self { event, id: event_id(&bytes), bytes, known_end, migrated: None })
+    }
+
+    /// Returns the encoded fields that a later version has added.
+    #[must_use]
+    pub fn unknown_fields(&self) -> &[u8] {
+        self.bytes.split_at(self.known_end).1
+    }
+
+    /// Returns the highest number of a field.
+    #[must_use]
+    pub fn last_field(&self) -> u64 {
+        last_number(&self.bytes)
     }
 
     /// Replaces the content that [`Self::event`] returns. The id and the bytes stay those of the producer.
-    pub fn migrate(mut self, operator: Kid, migration: &Migration) -> Result<Self, Refusal> {
-        let rule = |holds: bool, note: &'static str| ensure(holds, Code::RedriveMigration, || note.into());
+    #[must_use]
+    pub fn migrate(mut self, operator: Kid, migration: &Migration) -> Self {
         let event = &mut self.event;
-        let is_finding = !is_exempt(&event.r#type) && !is_evidence(&event.r#type);
-        rule(is_finding, "only a finding can be migrated")?;
-        rule(event.encryption.is_none(), "the payload is encrypted")?;
-        rule(event.custody.is_empty(), "custodians have signed the payload")?;
-        rule(migration.schema_version > event.schema_version, "the schema version does not rise")?;
         self.migrated = Some(Box::new(Migrated { operator, from_version: event.schema_version }));
         event.schema_version = migration.schema_version;
         event.labels = migration.labels.to_vec();
         event.payload = migration.payload.clone().into();
         event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
-        rule(event.encoded_len() <= EVENT_BYTES_MAX, "the migrated event exceeds 64 KiB")?;
-        check_fields(event).map_err(|refusal| {
-            Refusal::new(Code::RedriveMigration, format!("the migrated event has invalid {}", refusal.note))
-        })?;
-        Ok(self)
+        self
     }
 
     /// Returns the mark of a migrated event. A program that shows the event must show the mark too.
@@ -94,7 +111,10 @@ impl BareEvent {
     /// Returns the size of the event that takes effect, which the chain's limit `event_bytes` bounds.
     #[must_use]
     pub fn size(&self) -> usize {
-        if self.migrated.is_some() { self.event.encoded_len() } else { self.bytes.len() }
+        match self.migrated {
+            Some(_) => self.event.encoded_len().saturating_add(self.unknown_fields().len()),
+            None => self.bytes.len(),
+        }
     }
 
     /// Returns the fields of the event.

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use prost::Message as _;
 
-use super::bare::{BareEvent, event_id};
+use super::bare::{BareEvent, Checks, event_id};
 use super::encoding::{BUNDLE, EVENTS_FIELD, count, values};
 use super::seal::{Nonce, Seal, check_event_count, check_signature_count, leaf_in_bundle, signing_bytes};
 use super::signed::{Origin, Paths, SignedEvent};
@@ -52,7 +52,8 @@ impl Bundle {
             events.iter().zip(nonces).map(|(event, nonce)| leaf_in_bundle(event.id(), nonce)).collect();
         let producer = events.first().map(BareEvent::producer);
         let producer = producer.ok_or_else(|| Refusal::new(Code::EventBundle, "the bundle is empty"))?;
-        let seal = Seal::new(&received, bundle.signatures, producer, count, root_of(&leaves))?;
+        let seal =
+            Seal::new(&received, bundle.signatures, producer, count, root_of(&leaves), Checks::Admission)?;
         let origin = Arc::new(Origin { seal, paths: Paths::All(leaves, OnceLock::new()) });
         let events = events
             .into_iter()

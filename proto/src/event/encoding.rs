@@ -2,11 +2,15 @@
 //!
 //! The rules equal those of `decode_strict`, which encodes a message again. Events are too
 //! many for that. A test compares both ways on mutated messages.
+//!
+//! An event may end with fields of a later version, of which only the framing is checked. The protocol's table decides
+//! whether a chain admits them.
 
 use std::ops::Range;
 
 use prost::Message;
 
+use crate::limits::EVENT_BYTES_MAX;
 use crate::refusal::ensure;
 use crate::wire::Bytes;
 use crate::{Code, Refusal};
@@ -50,6 +54,10 @@ pub(super) const EVENTS_FIELD: u64 = 1;
 pub(super) const SIGNATURES_FIELD: u64 = 2;
 /// The number of the field `payload` of an event.
 pub(super) const PAYLOAD_FIELD: u64 = 20;
+/// The number of the field `content_sha256` of an event.
+const HASH_FIELD: u64 = 21;
+/// The highest field number of protobuf.
+const FIELD_MAX: u64 = (1 << 29) - 1;
 
 impl Schema {
     /// Checks the size and the canonical form, without an allocation.
@@ -70,13 +78,53 @@ impl Schema {
     }
 }
 
+/// Checks the framing of an event, which leaves one place and one form to the payload that the id does not cover.
+/// Returns the offset at which the fields of a later version begin.
+pub(super) fn check_framing(event: &[u8]) -> Result<usize, Refusal> {
+    let (mut previous, mut known_end, mut end) = (1, 0, 0);
+    for Field { number, value, span } in fields(event) {
+        let is_valid = match number {
+            PAYLOAD_FIELD => number > previous && matches!(value, Value::Bytes([_, ..])),
+            HASH_FIELD => number > previous && matches!(value, Value::Bytes(_)),
+            _ => (previous..=FIELD_MAX).contains(&number),
+        };
+        if !is_valid {
+            break;
+        }
+        if number <= EVENT.1.len() as u64 {
+            known_end = span.end;
+        }
+        (previous, end) = (number, span.end);
+    }
+    if end == event.len() { Ok(known_end) } else { Err(EVENT.malformed()) }
+}
+
+/// Checks the size of an event, the canonical form of its known fields, and the framing of the others. Returns the offset
+/// at which the others begin.
+pub(super) fn check_event(event: &[u8]) -> Result<usize, Refusal> {
+    match EVENT.check(event, EVENT_BYTES_MAX) {
+        Ok(()) => Ok(event.len()),
+        Err(refusal) if refusal.code == Code::EventTooLarge => Err(refusal),
+        Err(_) => {
+            let known_end = check_framing(event)?;
+            EVENT.check(event.split_at(known_end).0, EVENT_BYTES_MAX)?;
+            Ok(known_end)
+        }
+    }
+}
+
+/// Returns the number of the last field, or 0.
+pub(super) fn last_number(bytes: &[u8]) -> u64 {
+    fields(bytes).last().map_or(0, |field| field.number)
+}
+
 /// Returns how often a field occurs.
 pub(super) fn count(bytes: &[u8], number: u64) -> usize {
     fields(bytes).filter(|field| field.number == number).count()
 }
 
 /// Yields the content of each occurrence of a field of bytes.
-pub(super) fn values(bytes: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn values(bytes: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
     fields(bytes).filter_map(move |field| match field.value {
         Value::Bytes(value) if field.number == number => Some(value),
         Value::Bytes(_) | Value::Number(_) => None,
@@ -240,6 +288,37 @@ mod tests {
         let (event, nonce, path) = (vec![1].into(), vec![1], vec![1]);
         let signed = pb::SignedEvent { event, signatures, nonce, index: u32::MAX, others: u32::MAX, path };
         check_every_change(&SIGNED_EVENT, &signed);
+    }
+
+    #[test]
+    fn fields_of_a_later_version_need_only_their_framing() {
+        let known = full_event().encode_to_vec();
+        let with = |tail: &[u8]| check_event(&[&known, tail].concat()).ok();
+        assert_eq!(with(&[0xd0, 1, 0, 0xda, 1, 1, 0xff, 0xda, 1, 0]), Some(known.len()));
+        let descending = [0xd8, 1, 1, 0xd0, 1, 1];
+        let second_title = [0xca, 1, 1, b'a', 0xd0, 1, 1];
+        for tail in [&descending[..], &second_title, &[0xd0, 1], &[0xd0, 1, 0x81, 0], &[0xd5, 1, 0, 0, 0, 0]]
+        {
+            assert_eq!(with(tail), None, "{tail:x?}");
+        }
+    }
+
+    #[test]
+    fn payload_has_one_place_and_one_form() {
+        let (before, payload, after) = (&[8, 1][..], &[0xa2, 1, 1, 7][..], &[0xaa, 1, 1, 9][..]);
+        assert!(check_framing(&[before, payload, after].concat()).is_ok());
+        let others = [
+            [payload, before, after].concat(),
+            [before, after, payload].concat(),
+            [before, payload, after, after].concat(),
+            [before, payload, payload, after].concat(),
+            [before, &[0xa2, 1, 0], after].concat(),
+            [before, &[0xa0, 1, 7], after].concat(),
+            [before, &[0xa2, 1, 0x81, 0, 7], after].concat(),
+        ];
+        for other in others {
+            assert!(check_framing(&other).is_err(), "{other:x?}");
+        }
     }
 
     proptest! {

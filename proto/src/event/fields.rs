@@ -22,7 +22,7 @@ const MEDIA_TYPE_MAX: usize = 128;
 /// The limit covers version, trace id, parent id, flags.
 const TRACEPARENT_BYTES: usize = 55;
 
-pub(super) fn check_fields(event: &Event) -> Result<(), Refusal> {
+pub(crate) fn check_fields(event: &Event) -> Result<(), Refusal> {
     let field = |valid: bool, name: &'static str| ensure(valid, Code::EventField, || name.into());
     field(is_event_type(&event.r#type), "type")?;
     field(event.schema_version > 0, "schema_version")?;

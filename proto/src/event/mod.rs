@@ -5,6 +5,9 @@
 //! | [`Bundle`] | 1 to 256 events under one [`Seal`] | `ai.*`, submissions, batches |
 //! | [`SignedEvent`] | one event, its path, and the seal | receipts, dead letters, redrives |
 //! | [`BareEvent`] | one event | the record of an applied event |
+//!
+//! `decode` applies the rules of admission. `read` is for an event that a chain has decided, perhaps by later rules, and
+//! checks only its framing and its hashes.
 
 mod bare;
 mod bundle;
@@ -15,7 +18,8 @@ mod fields;
 mod seal;
 mod signed;
 
-pub(crate) use fields::kind_is_valid;
+pub(crate) use encoding::values;
+pub(crate) use fields::{check_fields, kind_is_valid};
 
 pub use bare::{BareEvent, Migrated, event_id};
 pub use bundle::{Bundle, BundleDraft};

@@ -1,12 +1,13 @@
 //! The seal of a bundle: the number of its events, their Merkle root, and the producer's signatures over both.
 
+use super::bare::Checks;
 use super::encoding::{SIGNATURES_FIELD, count, split_around};
 use crate::domain::Domain;
 use crate::hash::{sha256, tagged_parts};
 use crate::keys::Algorithm;
 use crate::limits::{BUNDLE_EVENTS_MAX, NONCE_BYTES, SIGNATURES_MAX};
 use crate::message::pb::event::v1 as pb;
-use crate::message::{Half, signature_halves, signature_list};
+use crate::message::{Half, signature_halves};
 use crate::pae::pae;
 use crate::refusal::ensure;
 use crate::{Code, Digest, ItemId, Kid, Refusal};
@@ -21,27 +22,31 @@ pub struct Seal {
     pub(super) count: u16,
     pub(super) root: Digest,
     pub(super) producer: Kid,
+    pub(super) signatures: Vec<pb::Signature>,
+    /// Empty if a decided event has signatures that this program cannot check. No key then verifies the seal.
     pub(super) halves: Vec<Half>,
     pub(super) signature_bytes: usize,
     hash: Digest,
 }
 
 impl Seal {
-    /// Checks the signature list of `wrapper`, which is an encoded bundle or signed event.
+    /// Reads the signature list of `wrapper`, which is an encoded bundle or signed event.
     pub(super) fn new(
         wrapper: &[u8],
         signatures: Vec<pb::Signature>,
         producer: Kid,
         count: u16,
         root: Digest,
+        checks: Checks,
     ) -> Result<Self, Refusal> {
-        let halves = signature_halves(signatures, SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
-        ensure(halves.iter().all(|half| half.kid == producer), Code::AuthnDenyOtherKey, || {
-            "a signature names a key other than the event's producer".into()
-        })?;
+        let halves = match halves_of(producer, signatures.clone()) {
+            Ok(halves) => halves,
+            Err(refusal) if checks == Checks::Admission => return Err(refusal),
+            Err(_) => Vec::new(),
+        };
         let [_, encoded, _] = split_around(wrapper, SIGNATURES_FIELD);
         let hash = tagged_parts(Domain::SEAL, &statement(count, &root), encoded);
-        Ok(Self { count, root, producer, halves, signature_bytes: encoded.len(), hash })
+        Ok(Self { count, root, producer, signatures, halves, signature_bytes: encoded.len(), hash })
     }
 
     /// Returns the hash that stands for the whole bundle in a batch, and for its signatures in a transaction leaf.
@@ -66,11 +71,14 @@ impl Seal {
     pub fn algorithms(&self) -> impl Iterator<Item = Algorithm> {
         self.halves.iter().map(|half| half.algorithm)
     }
+}
 
-    pub(super) fn signatures(&self) -> Vec<pb::Signature> {
-        let halves = self.halves.iter().map(|half| (half.algorithm, half.bytes.to_vec()));
-        signature_list(self.producer, halves.collect())
-    }
+fn halves_of(producer: Kid, signatures: Vec<pb::Signature>) -> Result<Vec<Half>, Refusal> {
+    let halves = signature_halves(signatures, SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
+    ensure(halves.iter().all(|half| half.kid == producer), Code::AuthnDenyOtherKey, || {
+        "a signature names a key other than the event's producer".into()
+    })?;
+    Ok(halves)
 }
 
 /// Refuses a wrapper with no signature or too many, before a decoder allocates memory for them.

@@ -8,13 +8,16 @@ use std::sync::{Arc, OnceLock};
 
 use prost::Message as _;
 
-use super::bare::{BareEvent, Payload};
-use super::encoding::{PAYLOAD_FIELD, SIGNED_EVENT, split_around};
+use super::bare::{BareEvent, Checks};
+use super::encoding::{PAYLOAD_FIELD, SIGNATURES_FIELD, SIGNED_EVENT, count, split_around};
 use super::seal::{Nonce, Seal, check_event_count, check_signature_count, leaf_in_bundle};
-use crate::limits::{EVENT_BYTES_MAX, NONCE_BYTES, SIGNED_EVENT_OVERHEAD_MAX};
+use crate::limits::{
+    EVENT_BYTES_MAX, ITEM_BYTES_MAX, NONCE_BYTES, SIGNATURES_READ_MAX, SIGNED_EVENT_OVERHEAD_MAX,
+};
 use crate::merkle::{BlockTree, root_by_path};
 use crate::message::pb::control::v1::Migration;
 use crate::message::pb::event::v1 as pb;
+use crate::refusal::ensure;
 use crate::wire::Bytes;
 use crate::{Code, Digest, Kid, Refusal};
 
@@ -45,30 +48,45 @@ pub(super) enum Paths {
 impl SignedEvent {
     /// Decodes a signed event and runs all checks that need no keys.
     pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
-        Self::decode_with(&Bytes::copy_from_slice(bytes), Payload::Required)
+        Self::decode_with(&Bytes::copy_from_slice(bytes), Checks::Admission)
     }
 
-    /// Decodes the event of a transaction leaf, which may leave out the payload. The event shares the buffer.
-    pub fn decode_in_leaf(bytes: &Bytes) -> Result<Self, Refusal> {
-        Self::decode_with(bytes, Payload::MayBeLeftOut)
+    /// Reads a decided event with its payload, like [`BareEvent::read`].
+    pub fn read(bytes: &[u8]) -> Result<Self, Refusal> {
+        Self::decode_with(&Bytes::copy_from_slice(bytes), Checks::Framing)
     }
 
-    fn decode_with(bytes: &Bytes, payload: Payload) -> Result<Self, Refusal> {
-        SIGNED_EVENT.check(bytes, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX)?;
-        check_signature_count(bytes)?;
+    /// Reads the event of a transaction leaf, which may leave out the payload. The event shares the buffer.
+    pub fn read_in_leaf(bytes: &Bytes) -> Result<Self, Refusal> {
+        Self::decode_with(bytes, Checks::FramingInLeaf)
+    }
+
+    fn decode_with(bytes: &Bytes, checks: Checks) -> Result<Self, Refusal> {
+        if checks == Checks::Admission {
+            SIGNED_EVENT.check(bytes, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX)?;
+            check_signature_count(bytes)?;
+        } else {
+            SIGNED_EVENT.check(bytes, ITEM_BYTES_MAX)?;
+            ensure(
+                count(bytes, SIGNATURES_FIELD) <= SIGNATURES_READ_MAX,
+                Code::AuthnDenySignatureList,
+                || "the event has too many signatures".into(),
+            )?;
+        }
+
         let signed: pb::SignedEvent = SIGNED_EVENT.decode(bytes)?;
         let invalid = |note: &'static str| Refusal::new(Code::EventBundle, note);
         let count =
             check_event_count(usize::try_from(signed.others).unwrap_or(usize::MAX).saturating_add(1))?;
         let nonce = Nonce::try_from(signed.nonce).map_err(|_| invalid("the nonce does not have 16 bytes"))?;
-        let bare = BareEvent::decode_with(signed.event, payload)?;
+        let bare = BareEvent::decode_with(signed.event, checks)?;
         let misplaced = || invalid("the index or the path does not fit the number of events");
         let index = u8::try_from(signed.index).map_err(|_| misplaced())?;
         let (steps, []) = signed.path.as_chunks() else { return Err(misplaced()) };
         let path: Vec<_> = steps.iter().copied().map(Digest::new).collect();
         let leaf = leaf_in_bundle(bare.id(), &nonce);
         let root = root_by_path(&leaf, index.into(), count.into(), &path).map_err(|_| misplaced())?;
-        let seal = Seal::new(bytes, signed.signatures, bare.producer(), count, root)?;
+        let seal = Seal::new(bytes, signed.signatures, bare.producer(), count, root, checks)?;
         Ok(Self { bare, nonce, index, origin: Arc::new(Origin { seal, paths: Paths::One(path) }) })
     }
 
@@ -94,7 +112,7 @@ impl SignedEvent {
         };
         pb::SignedEvent {
             event,
-            signatures: self.seal().signatures(),
+            signatures: self.seal().signatures.clone(),
             nonce: self.nonce.to_vec(),
             index: self.index.into(),
             others: self.seal().count.saturating_sub(1).into(),
@@ -104,8 +122,9 @@ impl SignedEvent {
     }
 
     /// Replaces the event's content like [`BareEvent::migrate`]. [`Self::encode`] still returns the producer's event.
-    pub fn migrate(self, operator: Kid, migration: &Migration) -> Result<Self, Refusal> {
-        Ok(Self { bare: self.bare.migrate(operator, migration)?, ..self })
+    #[must_use]
+    pub fn migrate(self, operator: Kid, migration: &Migration) -> Self {
+        Self { bare: self.bare.migrate(operator, migration), ..self }
     }
 
     /// Returns the nonce, which only the readers of the event know.

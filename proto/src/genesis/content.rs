@@ -2,9 +2,9 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{RegisteredKey, TopicPartitions};
+use super::{GenesisHead, RegisteredKey, TopicPartitions};
 use crate::access::FirstPrincipal;
-use crate::consensus::{Anchor, Decision, Header, IndexSet, ValidatorSet};
+use crate::consensus::{Anchor, Decision, Header, ValidatorSet};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{KeyList, Scheme};
@@ -12,9 +12,8 @@ use crate::limits::{
     ADMINISTRATORS_MAX, GENESIS_BYTES_MAX, GENESIS_KEYS_MAX, GENESIS_PRINCIPALS_MAX, NAME_BYTES_MAX,
     PROTECTED_MAX, TOPICS_MAX, VALUE_BYTES_MAX,
 };
-use crate::merkle::empty_root;
 use crate::wire::{Fixed, List, Text, Wire, check_format, encode_canonical};
-use crate::{BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View};
+use crate::{ChainId, DecisionHash, Height, TimeUs};
 
 /// The administrators, who may change the registry, the validators and the parameters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -57,7 +56,7 @@ pub struct Genesis {
     pub version: u16,
     /// The name of the cluster, which a disaster recovery preserves.
     pub network: Text<NAME_BYTES_MAX>,
-    /// A nonce that gives otherwise equal clusters different chain ids.
+    /// The unguessable salt of the hash in the head.
     pub nonce: Fixed<32>,
     /// The creation time in µs. The first proposed block has a later time.
     pub time_us: TimeUs,
@@ -86,34 +85,31 @@ pub struct Genesis {
 
 impl Genesis {
     /// The format version that this code writes and reads.
-    pub const VERSION: u16 = 1;
+    pub const VERSION: u16 = GenesisHead::VERSION;
 
-    /// Returns the chain id, which is the hash of the genesis.
+    /// Returns the part that proofs carry.
     #[must_use]
-    pub fn chain(&self) -> ChainId {
-        ChainId(tagged(Domain::GENESIS, &encode_canonical(self)))
+    pub fn head(&self) -> GenesisHead {
+        GenesisHead {
+            version: self.version,
+            time_us: self.time_us,
+            scheme: self.scheme,
+            validators: self.validators.clone(),
+            protocol_version: self.protocol_version,
+            content: tagged(Domain::GENESIS_CONTENT, &encode_canonical(self)),
+        }
     }
 
-    /// Returns the header of the root block. The header contains the chain id, so blocks of another chain
-    /// cannot extend it.
+    /// Returns the chain id, which is the hash of the head.
+    #[must_use]
+    pub fn chain(&self) -> ChainId {
+        self.head().chain()
+    }
+
+    /// Returns the header of the root block.
     #[must_use]
     pub fn first_header(&self) -> Header {
-        Header {
-            version: Header::VERSION,
-            chain: self.chain(),
-            epoch: Epoch::ZERO,
-            height: Height::ZERO,
-            view: View::ZERO,
-            parent: BlockId(Digest::ZERO),
-            qc_hash: Digest::ZERO,
-            proposer: ValidatorIndex::default(),
-            time_us: self.time_us,
-            payload_root: empty_root(),
-            batch_count: Count::ZERO,
-            anchor_height: Height::ZERO,
-            anchor_hash: DecisionHash(Digest::ZERO),
-            left_out: IndexSet::default(),
-        }
+        self.head().first_header()
     }
 
     /// Returns the anchor of the first blocks. No decision exists yet, so the genesis hash replaces the

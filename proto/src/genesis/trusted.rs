@@ -1,34 +1,33 @@
 //! Authenticates a genesis against a trusted hash.
 
-use super::Genesis;
-use crate::consensus::{Committee, EpochRoot};
+use super::{Genesis, GenesisHead};
+use crate::consensus::Committee;
 use crate::keys::SignatureCheck;
-use crate::refusal::ensure;
 use crate::wire::{decode_canonical, encode_canonical};
-use crate::{ChainId, Code, Epoch, Refusal};
+use crate::{ChainId, Refusal};
 
-/// A valid genesis that matches the trusted hash.
+/// A genesis that matches the trusted hash.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TrustedGenesis {
     genesis: Genesis,
+    head: GenesisHead,
     chain: ChainId,
 }
 
 impl TrustedGenesis {
-    /// Decodes and validates a genesis. The hash is compared first, so untrusted bytes are never parsed.
-    pub fn open(bytes: &[u8], trusted: ChainId, signatures: &dyn SignatureCheck) -> Result<Self, Refusal> {
-        use crate::wire::Wire as _;
-        let fits = bytes.len() <= Genesis::BYTES_MAX;
-        ensure(fits, Code::WireTooLarge, || {
-            format!("the genesis is too large: {} bytes", bytes.len()).into()
-        })?;
-        let found = ChainId(crate::hash::tagged(crate::domain::Domain::GENESIS, bytes));
-        ensure(found == trusted, Code::GenesisOther, || {
-            format!("the genesis hash is {found}, but the trusted hash is {trusted}").into()
-        })?;
+    /// Decodes a genesis for a client, which judges neither its rules nor its protocol version.
+    pub fn read(bytes: &[u8], trusted: ChainId) -> Result<Self, Refusal> {
         let genesis: Genesis = decode_canonical(bytes)?;
-        genesis.check(signatures)?;
-        Ok(Self { genesis, chain: found })
+        let head = genesis.head();
+        head.check_chain(trusted)?;
+        Ok(Self { genesis, head, chain: trusted })
+    }
+
+    /// Decodes and validates a genesis for a node.
+    pub fn open(bytes: &[u8], trusted: ChainId, signatures: &dyn SignatureCheck) -> Result<Self, Refusal> {
+        let opened = Self::read(bytes, trusted)?;
+        opened.genesis.check(signatures)?;
+        Ok(opened)
     }
 
     /// Validates a locally created genesis.
@@ -43,6 +42,12 @@ impl TrustedGenesis {
         &self.genesis
     }
 
+    /// Returns the head, without hashing the genesis again.
+    #[must_use]
+    pub fn head(&self) -> &GenesisHead {
+        &self.head
+    }
+
     /// Returns the chain id.
     #[must_use]
     pub fn chain(&self) -> ChainId {
@@ -52,9 +57,6 @@ impl TrustedGenesis {
     /// The committee of epoch 0.
     #[must_use]
     pub fn committee(&self) -> Committee {
-        let first = self.genesis.first_header();
-        let root = EpochRoot { height: first.height, block: first.id() };
-        let (scheme, set) = (self.genesis.scheme, self.genesis.validators.clone());
-        Committee::new(self.chain, Epoch::ZERO, scheme, set, root, self.genesis.protocol_version)
+        self.head.committee()
     }
 }

@@ -10,7 +10,7 @@ use crate::{Code, Refusal, numbered};
 const ED25519_BYTES: usize = Algorithm::Ed25519.signature_bytes();
 const HYBRID_BYTES: usize = ED25519_BYTES + Algorithm::MlDsa65.signature_bytes();
 
-/// A validator's name and its four public keys.
+/// A validator's name and its three public keys.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Validator {
     /// A label that is unique within the set. The name is never used for authentication.
@@ -19,15 +19,13 @@ pub struct Validator {
     pub ed25519: Fixed<32>,
     /// The post-quantum key for statements.
     pub ml_dsa_65: Fixed<1952>,
-    /// The key for checkpoint cosignatures.
-    pub ml_dsa_44: Fixed<1312>,
     /// The Ed25519 key that identifies the validator's network peer.
     pub libp2p: Fixed<32>,
 }
 
 impl Wire for Validator {
     const NAME: &'static str = "validator";
-    /// The limit covers four keys (3,328 bytes in total) and a name.
+    /// The limit covers three keys (2,016 bytes in total) and a name.
     const BYTES_MAX: usize = 4096;
 }
 

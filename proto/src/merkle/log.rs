@@ -1,4 +1,4 @@
-//! Append-only Merkle logs. A [`Frontier`] suffices to append leaves, and a [`Log`] can also create proofs.
+//! Append-only Merkle logs. A [`Frontier`] suffices to append leaves, and a [`Tiled`] log can also create proofs.
 
 use super::{empty_root, leaf_hash, node_hash};
 use crate::Digest;
@@ -86,21 +86,24 @@ impl Log {
     /// The path from leaf `index` to the root of the first `size` leaves.
     #[must_use]
     pub fn inclusion(&self, index: usize, size: usize) -> Option<Vec<Digest>> {
-        let leaves = self.leaves.get(..size).filter(|_| index < size)?;
-        let mut path = Vec::new();
-        inclusion(leaves, index, &mut path);
-        Some(path)
+        self.leaves.get(..size).filter(|_| index < size)?;
+        self.inclusion_path(index as u64, size as u64).ok()
     }
 
     /// The proof that the first `old` leaves are a prefix of the first `new` ones.
     #[must_use]
     pub fn consistency(&self, old: usize, new: usize) -> Option<Vec<Digest>> {
-        let leaves = self.leaves.get(..new).filter(|_| old <= new)?;
-        let mut path = Vec::new();
-        if old > 0 && old < new {
-            consistency(leaves, old, true, &mut path);
-        }
-        Some(path)
+        self.leaves.get(..new).filter(|_| old <= new)?;
+        self.consistency_path(old as u64, new as u64).ok()
+    }
+}
+
+impl Tiled for Log {
+    type Error = core::num::TryFromIntError;
+
+    fn hashes(&self, level: u8, low: u64, high: u64) -> Result<Vec<Digest>, Self::Error> {
+        let subtrees = self.leaves.chunks_exact(256_usize.saturating_pow(level.into()));
+        Ok(subtrees.take(high.try_into()?).skip(low.try_into()?).map(root_of).collect())
     }
 }
 
@@ -122,38 +125,74 @@ pub fn root_of(leaves: &[Digest]) -> Digest {
     }
 }
 
-fn inclusion(leaves: &[Digest], index: usize, path: &mut Vec<Digest>) {
-    if leaves.len() < 2 {
-        return;
+/// A log in tiles of 256 hashes. Level 0 has the leaf hashes, and each further level has the roots of the full tiles
+/// below it. No size in a call may exceed that of the log.
+pub trait Tiled: Sized {
+    /// The error of a read.
+    type Error;
+
+    /// Returns the hashes `low..high` of a level, which lie within one tile.
+    fn hashes(&self, level: u8, low: u64, high: u64) -> Result<Vec<Digest>, Self::Error>;
+
+    /// Returns the right edge of the first `size` leaves.
+    fn frontier(&self, size: u64) -> Result<Frontier, Self::Error> {
+        subtree(self, 0, size)
     }
-    let (left, right) = split(leaves);
-    if let Some(index) = index.checked_sub(left.len()) {
-        inclusion(right, index, path);
-        path.push(root_of(left));
-    } else {
-        inclusion(left, index, path);
-        path.push(root_of(right));
+
+    /// Returns the path from leaf `index`, which must be below `size`, to the root of the first `size` leaves.
+    fn inclusion_path(&self, index: u64, size: u64) -> Result<Vec<Digest>, Self::Error> {
+        Ok(descend(self, index, size, None)?.1)
+    }
+
+    /// Returns the proof that the first `old` leaves are a prefix of the first `new` ones.
+    fn consistency_path(&self, old: u64, new: u64) -> Result<Vec<Digest>, Self::Error> {
+        let Some(last) = old.checked_sub(1) else { return Ok(Vec::new()) };
+        let (low, mut path) = descend(self, last, new, Some(old))?;
+        // The verifier already knows the root of an old tree that is a whole left subtree.
+        if low > 0 {
+            path.insert(0, subtree(self, low, old)?.root());
+        }
+        Ok(path)
     }
 }
 
-/// Computes SUBPROOF of RFC 6962. `leftmost` is true while the subtree starts at the first leaf, where the
-/// verifier already knows the old root.
-fn consistency(leaves: &[Digest], old: usize, leftmost: bool, path: &mut Vec<Digest>) {
-    if old == leaves.len() {
-        if !leftmost {
-            path.push(root_of(leaves));
+/// Walks from the root towards leaf `index`, and stops early at a subtree that ends at `end`. Returns the first leaf of
+/// the reached subtree, and the path from there to the root.
+fn descend<T: Tiled>(
+    log: &T,
+    index: u64,
+    size: u64,
+    end: Option<u64>,
+) -> Result<(u64, Vec<Digest>), T::Error> {
+    let mut low = 0;
+    let mut high = size;
+    let mut path = Vec::new();
+    while Some(high) != end
+        && let Some(bits) = high.saturating_sub(low).saturating_sub(1).checked_ilog2()
+    {
+        let middle = 2_u64.saturating_pow(bits).saturating_add(low);
+        if index < middle {
+            path.push(subtree(log, middle, high)?.root());
+            high = middle;
+        } else {
+            path.push(subtree(log, low, middle)?.root());
+            low = middle;
         }
-        return;
     }
-    let (left, right) = split(leaves);
-    match old.checked_sub(left.len()).filter(|rest| *rest > 0) {
-        Some(rest) => {
-            consistency(right, rest, false, path);
-            path.push(root_of(left));
-        }
-        None => {
-            consistency(left, old, leftmost, path);
-            path.push(root_of(right));
-        }
+    path.reverse();
+    Ok((low, path))
+}
+
+/// Returns the right edge of the subtree over the leaves `low..high`.
+fn subtree<T: Tiled>(log: &T, mut low: u64, high: u64) -> Result<Frontier, T::Error> {
+    let size = high.saturating_sub(low);
+    let mut peaks = Vec::new();
+    for bits in (0..64_u8).rev().filter(|bits| size.wrapping_shr(u32::from(*bits)) & 1 == 1) {
+        let end = low.saturating_add(2_u64.saturating_pow(bits.into()));
+        // Each level stands for eight bits of a leaf's index.
+        let shift = u32::from(bits & !7);
+        peaks.push(root_of(&log.hashes(bits / 8, low.wrapping_shr(shift), end.wrapping_shr(shift))?));
+        low = end;
     }
+    Ok(Frontier { size, peaks })
 }

@@ -25,13 +25,12 @@ const CODES: StrictCodes = StrictCodes {
 };
 
 /// Returns the hash of a leaf in the outbox. The hash covers the id of the leaf's event, so this function checks that the
-/// event is valid and has its payload.
+/// event is well framed and has its payload.
 pub fn outbox_leaf_hash(leaf: &Leaf) -> Result<Digest, Refusal> {
     if leaf.event.is_empty() {
         return Ok(leaf_hash(&leaf.encode_to_vec()));
     }
-    let event =
-        BareEvent::decode(leaf.event.clone()).map_err(|_| Refusal::new(Code::RecordField, "event"))?;
+    let event = BareEvent::read(leaf.event.clone()).map_err(|_| Refusal::new(Code::RecordField, "event"))?;
     let covered = Leaf { event: event.id().0.as_bytes().to_vec().into(), ..leaf.clone() };
     Ok(leaf_hash(&covered.encode_to_vec()))
 }

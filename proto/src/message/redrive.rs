@@ -6,13 +6,14 @@ use super::pb::control::v1 as pb;
 use super::{StrictCodes, check_by_keys, decode_strict, number_is_valid, signature_halves};
 use crate::consensus::Decision;
 use crate::domain::Domain;
-use crate::event::SignedEvent;
+use crate::event::{SignedEvent, check_fields};
+use crate::event_type::{is_evidence, is_exempt};
 use crate::hash::tagged;
 use crate::keys::{KeyList, SignatureCheck};
 use crate::limits::{
-    DECISION_BYTES_MAX, ITEM_BYTES_MAX, MIGRATED_BYTES_MAX, PROOF_STEPS_MAX, SIGNATURES_MAX,
+    DECISION_BYTES_MAX, EVENT_BYTES_MAX, ITEM_BYTES_MAX, MIGRATED_BYTES_MAX, PROOF_STEPS_MAX, SIGNATURES_MAX,
 };
-use crate::message::pb::event::v1::Signature;
+use crate::message::pb::event::v1::{Event, Signature};
 use crate::pae::pae;
 use crate::receipt::TxLeaf;
 use crate::refusal::ensure;
@@ -41,9 +42,7 @@ impl SignedRedrive {
         let invalid = |name| Refusal::new(Code::RedriveField, name);
         Digest::from_slice(&redrive.chain).ok_or_else(|| invalid("chain"))?;
         let operator = Digest::from_slice(&redrive.operator).ok_or_else(|| invalid("operator"))?;
-        // A second decoding needs less code than a clone, which matters in the console's verifier.
-        let decode_origin = || SignedEvent::decode(&redrive.origin).map_err(|_| invalid("origin"));
-        let origin = decode_origin()?;
+        let origin = SignedEvent::decode(&redrive.origin).map_err(|_| invalid("origin"))?;
         check_proof_shape(&redrive)?;
         let fits = |new: &pb::Migration| {
             redrive.origin.len().saturating_add(new.encoded_len()) <= MIGRATED_BYTES_MAX
@@ -51,8 +50,10 @@ impl SignedRedrive {
         ensure(redrive.migration.as_ref().is_none_or(fits), Code::RedriveMigration, || {
             "the event and its migration together exceed 96 KiB".into()
         })?;
-        let migrated = redrive.migration.as_ref().map(|new| decode_origin()?.migrate(Kid(operator), new));
-        let migrated = migrated.transpose()?;
+        let migrated = redrive.migration.as_ref().map(|new| origin.clone().migrate(Kid(operator), new));
+        if let Some(migrated) = &migrated {
+            check_migration(origin.event(), migrated.event())?;
+        }
         signature_halves(signed.signatures.clone(), SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
         Ok(Self { redrive, origin, migrated, bytes: signed.redrive, signatures: signed.signatures })
     }
@@ -81,12 +82,6 @@ impl SignedRedrive {
         self.migrated.as_ref().unwrap_or(&self.origin)
     }
 
-    /// Works like [`Self::event`], without a copy.
-    #[must_use]
-    pub fn into_event(self) -> SignedEvent {
-        self.migrated.unwrap_or(self.origin)
-    }
-
     /// Verifies the chain and the operator's signatures, and returns the redrive.
     pub fn verify(
         &self,
@@ -108,6 +103,18 @@ impl SignedRedrive {
 #[must_use]
 pub fn redrive_signing_bytes(redrive: &[u8]) -> Vec<u8> {
     pae(Domain::REDRIVE, redrive)
+}
+
+fn check_migration(old: &Event, new: &Event) -> Result<(), Refusal> {
+    let rule = |holds: bool, note: &'static str| ensure(holds, Code::RedriveMigration, || note.into());
+    rule(!is_exempt(&old.r#type) && !is_evidence(&old.r#type), "only a finding can be migrated")?;
+    rule(old.encryption.is_none(), "the payload is encrypted")?;
+    rule(old.custody.is_empty(), "custodians have signed the payload")?;
+    rule(new.schema_version > old.schema_version, "the schema version does not rise")?;
+    rule(new.encoded_len() <= EVENT_BYTES_MAX, "the migrated event exceeds 64 KiB")?;
+    check_fields(new).map_err(|refusal| {
+        Refusal::new(Code::RedriveMigration, format!("the migrated event has invalid {}", refusal.note))
+    })
 }
 
 fn check_proof_shape(redrive: &pb::Redrive) -> Result<(), Refusal> {

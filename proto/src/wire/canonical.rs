@@ -5,7 +5,7 @@
 //! therefore accepts only the bytes that the encoder produces.
 //!
 //! Input above the message's size limit is refused with `wire.too_large` before parsing. Any non-canonical
-//! input is refused with `wire.malformed`, unless a format version in it is too new (`protocol.too_new`).
+//! input is refused with `wire.malformed`, unless a format version in it is unknown (`wire.version`).
 
 use std::io;
 
@@ -19,7 +19,7 @@ use crate::{Code, Refusal};
 const DEPTH_MAX: usize = 16;
 
 /// The note of a refusal, by which the decoder also recognizes the error of [`read_format`].
-const FORMAT_TOO_NEW: &str = "the format is too new for this program";
+const FORMAT_UNKNOWN: &str = "the data is unproven, because this program does not know its format";
 
 /// A message with one canonical encoding.
 pub trait Wire: Serialize + DeserializeOwned {
@@ -79,8 +79,8 @@ fn is_array(bytes: &[u8]) -> bool {
 
 fn undecodable(name: &str, error: Option<ciborium::de::Error<io::Error>>) -> Refusal {
     match error {
-        Some(ciborium::de::Error::Semantic(_, note)) if note == FORMAT_TOO_NEW => {
-            Refusal::new(Code::ProtocolTooNew, FORMAT_TOO_NEW)
+        Some(ciborium::de::Error::Semantic(_, note)) if note == FORMAT_UNKNOWN => {
+            Refusal::new(Code::WireVersion, FORMAT_UNKNOWN)
         }
         _ => {
             Refusal::new(Code::WireMalformed, format!("the input is not the canonical encoding of `{name}`"))
@@ -91,13 +91,12 @@ fn undecodable(name: &str, error: Option<ciborium::de::Error<io::Error>>) -> Ref
 /// Reads the format version that leads a structure. A newer format ends the decoding, because other fields may follow.
 pub(crate) fn read_format<'de, D: Deserializer<'de>, const KNOWN: u16>(input: D) -> Result<u16, D::Error> {
     let found = u16::deserialize(input)?;
-    if found > KNOWN { Err(D::Error::custom(FORMAT_TOO_NEW)) } else { Ok(found) }
+    if found > KNOWN { Err(D::Error::custom(FORMAT_UNKNOWN)) } else { Ok(found) }
 }
 
 /// Refuses every format version but the known one.
-pub(crate) fn check_format(name: &str, found: u16, known: u16) -> Result<(), Refusal> {
-    let code = if found > known { Code::ProtocolTooNew } else { Code::WireVersion };
-    ensure(found == known, code, || format!("unsupported {name} version {found}").into())
+pub fn check_format(name: &str, found: u16, known: u16) -> Result<(), Refusal> {
+    ensure(found == known, Code::WireVersion, || format!("{FORMAT_UNKNOWN}: {name} {found}").into())
 }
 
 /// A writer that accepts only these bytes, so that the comparison needs no second copy of the message.

@@ -14,8 +14,8 @@ mod trust;
 mod union;
 
 pub use bytes::{Blob, Fixed, Text};
-pub use canonical::{Wire, decode_canonical, encode_canonical};
-pub(crate) use canonical::{check_format, read_format};
+pub(crate) use canonical::read_format;
+pub use canonical::{Wire, check_format, decode_canonical, encode_canonical};
 pub use list::List;
 pub(crate) use part::content;
 pub use part::{elements, nth, part};

@@ -5,13 +5,13 @@
 //! stays ended, even if a receipt omits its epoch change.
 
 use cybermesh_proto::consensus::{Committee, Decision, DecisionCertificate, EpochChange};
-use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::genesis::GenesisHead;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
-use cybermesh_proto::{ChainId, Code, Count, DecisionHash, Epoch, Height, Refusal};
+use cybermesh_proto::{ChainId, Code, DecisionHash, Digest, Epoch, Height, Refusal};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::steps::Step;
@@ -21,17 +21,21 @@ use crate::steps::Step;
 pub struct EpochEnd {
     /// The height of the decision.
     pub height: Height,
-    /// The hash of the decision, which also commits to the next validators.
+    /// The hash of the decision.
     pub decision: DecisionHash,
-    /// The size of the audit log at that height.
-    pub audit_log_size: Count,
+    /// The hash of the next validators.
+    pub next_validators: Digest,
 }
 
 impl EpochEnd {
     /// Summarizes the last decision of an epoch.
     #[must_use]
     pub fn of(decision: &Decision) -> Self {
-        Self { height: decision.height, decision: decision.hash(), audit_log_size: decision.audit_log.size }
+        Self {
+            height: decision.height,
+            decision: decision.hash(),
+            next_validators: decision.next_validator_set_hash,
+        }
     }
 }
 
@@ -73,8 +77,8 @@ impl EpochMemory {
 
 impl Wire for EpochMemory {
     const NAME: &'static str = "epoch memory";
-    /// The limit covers 1,024 ends of at most 62 bytes.
-    const BYTES_MAX: usize = 64 * 1024;
+    /// The limit covers 1,024 ends of at most 78 bytes.
+    const BYTES_MAX: usize = 80 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let ascending = self.ends.windows(2).all(|pair| matches!(pair, [a, b] if a.height < b.height));
@@ -92,9 +96,9 @@ impl Wire for EpochMemory {
 /// The strength of a valid proof.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Assurance {
-    /// The certificate belongs to the newest epoch that the receipt and the verifier know.
+    /// The certificate is by the newest validators that the receipt and the verifier know.
     Verified,
-    /// The certificate belongs to an ended epoch. An attacker with that epoch's retired keys could have
+    /// The validators have changed since the certificate's epoch. An attacker with that epoch's retired keys could have
     /// forged the proof.
     RetiredKeys(Epoch),
 }
@@ -138,19 +142,19 @@ pub(crate) struct KnownEpochs {
 
 impl KnownEpochs {
     /// Starts at epoch 0.
-    pub(crate) fn begin(genesis: &TrustedGenesis) -> Self {
-        let first = genesis.committee();
+    pub(crate) fn begin(head: &GenesisHead) -> Self {
+        let first = head.committee();
         Self { first: first.root.height, earlier: Vec::new(), newest: first, ends: Vec::new() }
     }
 
     /// Starts at epoch 0 with the remembered ends, and refuses epoch changes that contradict them. The function
     /// verifies no signature.
     pub(crate) fn remember(
-        genesis: &TrustedGenesis,
+        head: &GenesisHead,
         memory: Option<&EpochMemory>,
         epoch_changes: &[EpochChange],
     ) -> Result<Self, Refusal> {
-        let mut known = Self::begin(genesis);
+        let mut known = Self::begin(head);
         known.ends = memory.map_or_else(Vec::new, |memory| memory.ends.to_vec());
         let claimed = epoch_changes.iter().map(|epoch_change| EpochEnd::of(&epoch_change.decision));
         if claimed.zip(&known.ends).any(|(claimed, remembered)| claimed != *remembered) {
@@ -226,7 +230,10 @@ impl KnownEpochs {
             self.ends.truncate(known);
             return Err(refusal);
         }
-        Ok(if self.has_ended(top.epoch) { Assurance::RetiredKeys(top.epoch) } else { Assurance::Verified })
+
+        // An upgrade ends an epoch, but retires no key.
+        let is_retired = self.ends.last().is_some_and(|end| end.next_validators != top.validator_set_hash);
+        Ok(if is_retired { Assurance::RetiredKeys(top.epoch) } else { Assurance::Verified })
     }
 
     /// Refuses a decision outside the heights of its epoch, or one that contradicts the epoch's end.
@@ -300,7 +307,7 @@ mod tests {
     #[test]
     fn memory_keeps_the_first_ends_of_a_chain_beyond_the_limit() {
         let chain = Scenario::new(Scheme::Hybrid, 4, 0).chain;
-        let mut known = KnownEpochs::begin(&chain.genesis);
+        let mut known = KnownEpochs::begin(&chain.genesis.genesis().head());
         let end = EpochEnd::of(&chain.blocks[0].decision);
         let ends = (1..).map(|height| EpochEnd { height: Height::new(height), ..end });
         known.ends = ends.take(EPOCH_CHANGES_MAX + 1).collect();

@@ -19,7 +19,7 @@
 //! | a snapshot | [`HeadVerifier`] |
 //! | all rows of a subtree, such as the rules of a tenant | [`SubtreeList`] |
 //! | live `control.*` topics | [`RecordVerifier`] |
-//! | saved `control.*` topics | [`SavedCheck`] |
+//! | the evidence of a fork | [`Fork`] |
 //!
 //! # Example
 //!
@@ -53,6 +53,7 @@
 )]
 
 mod epochs;
+mod fork;
 pub mod heights;
 mod light_client;
 mod part;
@@ -60,21 +61,18 @@ mod pure;
 mod receipt;
 mod records;
 pub mod replies;
-mod saved;
-mod saved_check;
 mod snapshot;
 mod state;
 mod steps;
 mod topics;
 
 pub use epochs::{Assurance, EpochEnd, EpochMemory};
+pub use fork::{Branch, Fork};
 pub use light_client::LightClient;
 pub use part::{VerifiedPart, WantedPart};
 pub use pure::PureRust;
 pub use receipt::{ProducerCheck, Trust, VerifiedReceipt, verify_receipt, verify_receipt_with_steps};
 pub use records::{CheckedRecord, RecordStatus, RecordVerifier, STARTS_ANYWHERE};
-pub use saved::SavedRecord;
-pub use saved_check::{Defect, Pass, Report, SavedCheck, Scope};
 pub use snapshot::{HeadVerifier, VerifiedHead};
 pub use state::{SubtreeList, check_state, check_state_proof, check_state_range};
 pub use steps::{Step, StepState, Steps};

@@ -24,7 +24,7 @@ impl LightClient {
     /// Starts at epoch 0 of a chain.
     #[must_use]
     pub fn new(genesis: TrustedGenesis) -> Self {
-        Self { known: KnownEpochs::begin(&genesis), genesis }
+        Self { known: KnownEpochs::begin(genesis.head()), genesis }
     }
 
     /// Takes over remembered epoch ends that reach further than the known ends. The keys of those epochs can then prove
@@ -59,7 +59,7 @@ impl LightClient {
         self.known.committee(epoch)
     }
 
-    /// Returns whether an epoch is known to have ended, so that its keys are retired.
+    /// Returns whether an epoch is known to have ended.
     #[must_use]
     pub fn has_ended(&self, epoch: Epoch) -> bool {
         self.known.has_ended(epoch)

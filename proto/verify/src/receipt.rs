@@ -1,17 +1,16 @@
 //! Verifies a receipt: `event → tx leaf → decision → history → certificate → epoch changes → genesis`.
 //!
 //! The cheap checks come first: size, encoding, genesis, Merkle paths and conflicts with the epoch memory.
-//! Signatures are verified last. The verifier trusts only the genesis hash and its own memory.
+//! Signatures are verified last. The verifier trusts only the genesis hash and its own memory. It checks no rule of
+//! admission or governance, and no protocol version.
 
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
-use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{KeyList, SignatureCheck};
 use cybermesh_proto::merkle::verify_inclusion;
-use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{ChainId, Class, Code, Count, Epoch, Height, ItemId, Refusal, TimeUs};
+use cybermesh_proto::{ChainId, Code, Count, Epoch, Height, ItemId, Outcome, Refusal, TimeUs};
 
 use crate::epochs::{Assurance, EpochMemory, KnownEpochs, certified_top};
 use crate::steps::{Step, Steps};
@@ -46,12 +45,12 @@ pub struct VerifiedReceipt {
     pub assurance: Assurance,
     /// The kind of the decided item.
     pub kind: ItemKind,
-    /// The item's id.
-    pub item: ItemId,
+    /// The item's id. An event always has one, but another item may have a form that this program does not know.
+    pub item: Option<ItemId>,
     /// Whether the receipt leaves out the event's payload, and so proves only the payload's hash.
     pub payload_left_out: bool,
     /// The item's outcome.
-    pub outcome: Code,
+    pub outcome: Outcome,
     /// The height of the deciding block.
     pub height: Height,
     /// The item's index in that block.
@@ -103,39 +102,29 @@ fn run_steps(
     *step = Step::Encoding;
     let receipt: Receipt = decode_canonical(bytes)?;
     *step = Step::Genesis;
-    let genesis = TrustedGenesis::open(receipt.genesis.as_slice(), trust.chain, signatures)?;
-    // A newer version may have outcomes and events that this program cannot read.
-    let unless_too_new =
-        |refusal: Refusal| check_not_too_new(receipt.decision.protocol_version).err().unwrap_or(refusal);
-    *step = Step::Outcome;
-    let outcome = check_outcome(receipt.leaf.outcome).map_err(unless_too_new)?;
+    receipt.head.check_chain(trust.chain)?;
     *step = Step::Leaf;
-    check_leaf(&receipt).map_err(unless_too_new)?;
+    check_leaf(&receipt)?;
     *step = Step::History;
     let certified = certified_top(&receipt.decision, &receipt.decision_proof, trust.chain)?;
     *step = Step::RememberedEnds;
-    let mut known = KnownEpochs::remember(&genesis, trust.memory, &receipt.epoch_changes)?;
+    let mut known = KnownEpochs::remember(&receipt.head, trust.memory, &receipt.epoch_changes)?;
     *step = Step::EpochChanges;
     receipt.epoch_changes.iter().try_for_each(|epoch_change| known.extend(epoch_change, signatures))?;
     let assurance = known.prove(&receipt.decision, certified, signatures, step)?;
-    *step = Step::Item;
+    *step = Step::Producer;
     let event = match &receipt.leaf.item {
-        Item::Event(bytes) => Some(SignedEvent::decode_in_leaf(&bytes.share())?),
+        Item::Event(bytes) => Some(SignedEvent::read_in_leaf(&bytes.share())?),
         _ => None,
     };
-    let item = match &event {
-        Some(event) => event.id(),
-        None => receipt.leaf.item.transaction_id()?,
-    };
-    *step = Step::Producer;
     let producer = check_producer(event.as_ref(), trust.producer, signatures)?;
     let (decision, newest) = (&receipt.decision, certified.0);
     let verified_receipt = VerifiedReceipt {
         assurance,
         kind: receipt.leaf.item.kind(),
-        item,
+        item: receipt.leaf.item.transaction_id().ok(),
         payload_left_out: event.is_some_and(|event| event.is_payload_left_out()),
-        outcome,
+        outcome: Outcome(receipt.leaf.outcome),
         height: decision.height,
         index: receipt.leaf.index,
         time_us: decision.time_us,
@@ -147,14 +136,10 @@ fn run_steps(
     Ok((verified_receipt, known.memory(trust.chain)))
 }
 
-fn check_outcome(number: u16) -> Result<Code, Refusal> {
-    let code = Code::from_number(number).filter(|code| matches!(code.class(), Class::Final | Class::Author));
-    code.ok_or_else(|| Refusal::new(Code::ReceiptOutcome, format!("{number} is not an outcome code")))
-}
-
 fn check_leaf(receipt: &Receipt) -> Result<(), Refusal> {
     let (leaf, tx) = (&receipt.leaf, &receipt.decision.tx);
-    verify_inclusion(&leaf.hash(), leaf.index.get(), tx.size.get(), &receipt.path, &tx.root)
+    leaf.hash()
+        .and_then(|hash| verify_inclusion(&hash, leaf.index.get(), tx.size.get(), &receipt.path, &tx.root))
         .map_err(|refusal| Refusal::new(Code::ReceiptTransaction, refusal.note))
 }
 

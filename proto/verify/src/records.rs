@@ -1,7 +1,7 @@
 //! Verifies the records of `control.*`: **a consumer applies a record only if the record is proven and has
 //! the next sequence number**.
 //!
-//! Consumers and the offline check share this code. The verifier does no I/O. The caller pushes the
+//! The verifier does no I/O. The caller pushes the
 //! records of each partition in offset order, and polls for results.
 //!
 //! ```text
@@ -27,7 +27,6 @@ use cybermesh_proto::commits::{CommitsRecord, decode_value};
 use cybermesh_proto::consensus::{Decision, EpochChange, Outbox, OutboxHeads};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
-use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::{Code, DecisionHash, Height, Refusal};
 
 use crate::{LightClient, Partition, Topics};
@@ -47,8 +46,7 @@ pub enum RecordStatus {
     Next,
     /// The record is proven, but was already applied or precedes the start position.
     Repeated,
-    /// The record is proven, but earlier records are missing. The consumer can fetch them from a node's API,
-    /// and continues with [`RecordVerifier::skip_to`].
+    /// The record is proven, but earlier records are missing. The consumer can fetch them from a node's API.
     Gap {
         /// The newest number before the gap.
         after: u64,
@@ -112,8 +110,6 @@ pub struct RecordVerifier {
     heights_max: usize,
     heads: OutboxHeads,
     streams: BTreeMap<Partition, Stream>,
-    /// True if a commits record may arrive after one of a greater height.
-    any_order: bool,
 }
 
 impl RecordVerifier {
@@ -132,14 +128,7 @@ impl RecordVerifier {
         let mut streams: BTreeMap<_, _> = own.into_iter().map(stream).collect();
         streams.extend(from.into_iter().filter(|(partition, _)| *partition != topics.epochs()).map(stream));
         let (heights, heads) = (BTreeMap::new(), OutboxHeads(Default::default()));
-        Self { topics, client, heights, heights_max, heads, streams, any_order: false }
-    }
-
-    /// Accepts commits records out of order, for a check of saved topics. A live consumer must not use this
-    /// mode, because retired and stolen keys could have signed an old height.
-    #[must_use]
-    pub fn in_any_order(self) -> Self {
-        Self { any_order: true, ..self }
+        Self { topics, client, heights, heights_max, heads, streams }
     }
 
     /// The topics.
@@ -179,23 +168,6 @@ impl RecordVerifier {
         read
     }
 
-    /// Verifies a record at once, for a caller that has already read all proofs and never calls
-    /// [`Self::push`]. Returns `None` for an untracked partition.
-    pub fn check(
-        &mut self,
-        partition: Partition,
-        offset: u64,
-        value: Vec<u8>,
-        signatures: &dyn SignatureCheck,
-    ) -> Option<CheckedRecord> {
-        self.streams.get_mut(&partition)?.waiting.push_back(Waiting {
-            offset,
-            value,
-            expiry: Expiry::Expired,
-        });
-        self.poll_partition(partition, signatures)
-    }
-
     fn poll_partition(
         &mut self,
         partition: Partition,
@@ -209,9 +181,7 @@ impl RecordVerifier {
         } else {
             self.control(partition, &front.value)
         };
-        let protocol = self.client.committee().protocol;
         let unproven = || -> Result<_, Refusal> {
-            check_not_too_new(protocol)?;
             Err(Refusal::new(Code::RecordUnproven, "no commits record or epoch change proves the record"))
         };
         let result = match result {
@@ -249,14 +219,12 @@ impl RecordVerifier {
         let (decision, height) = (&record.decision, record.decision.height);
         let seq = self.topics.commits().head(&record.heads);
         let known = self.knows(decision);
-        // An early copy makes a decision known, but saved records hold the copy that is next in sequence.
+        // An early copy makes a decision known, but the consumer gets the copy that is next in sequence.
         if !known || self.last(self.topics.commits()).is_none_or(|last| seq > last) {
             // A live consumer accepts no new decision for an old height, because stolen retired keys could
             // have signed it.
             let commits = self.streams.get(&self.topics.commits());
-            if let Some(commits) =
-                commits.filter(|commits| !known && !self.any_order && height <= commits.height)
-            {
+            if let Some(commits) = commits.filter(|commits| !known && height <= commits.height) {
                 let repeated = commits.last.is_some_and(|last| seq <= last);
                 let late = || {
                     Refusal::new(
@@ -320,25 +288,9 @@ impl RecordVerifier {
         self.streams.get_mut(&self.topics.commits()).into_iter().for_each(Stream::settle);
     }
 
-    /// Refuses to go on if an epoch change has proven that the chain is too new. The code of a refused record proves
-    /// nothing, because any record can claim a newer format.
-    pub fn check_not_too_new(&self) -> Result<(), Refusal> {
-        check_not_too_new(self.client.committee().protocol)
-    }
-
-    /// Returns the epochs that the verifier knows.
-    pub(crate) const fn client(&self) -> &LightClient {
-        &self.client
-    }
-
     /// Returns whether the verifier has accepted this decision.
-    pub(crate) fn knows(&self, decision: &Decision) -> bool {
+    fn knows(&self, decision: &Decision) -> bool {
         self.heights.get(&decision.height).is_some_and(|(known, _)| *known == decision.hash())
-    }
-
-    /// Drops all outbox roots. The caller has read every record of the known heights.
-    pub fn forget_heights(&mut self) {
-        self.heights.clear();
     }
 
     /// Returns the last accepted sequence number of a partition.
@@ -348,14 +300,6 @@ impl RecordVerifier {
             return Some(self.client.epoch().get());
         }
         self.streams.get(&partition)?.last
-    }
-
-    /// Advances a partition to sequence number `last`, after the caller has filled or abandoned a gap. The
-    /// position never moves back.
-    pub fn skip_to(&mut self, partition: Partition, last: u64) {
-        if let Some(stream) = self.streams.get_mut(&partition).filter(|stream| stream.last < Some(last)) {
-            stream.last = Some(last);
-        }
     }
 
     /// Returns the partitions that lag behind the newest commits record, each with its head.

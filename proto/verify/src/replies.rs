@@ -7,17 +7,19 @@
 
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{
-    Block, Decision, DecisionCertificate, Heartbeat, HeartbeatStatement, Item, Validator,
+    Block, Decision, DecisionCertificate, EpochChange, Heartbeat, HeartbeatStatement, Item, Validator,
 };
 use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::genesis::GenesisHead;
 use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::merkle::{Path, verify_inclusion};
 use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::{Checked as _, List, decode_canonical};
 use cybermesh_proto::{Code, Digest, Epoch, Height, ItemId, Refusal};
 
-use crate::epochs::Assurance;
+use crate::fork::Branch;
 use crate::light_client::LightClient;
 use crate::receipt::{Trust, VerifiedReceipt, verify_receipt};
 use crate::state::check_state;
@@ -64,15 +66,25 @@ impl ClaimedDecision {
         height: u64,
         signatures: &dyn SignatureCheck,
     ) -> Result<Decision, Refusal> {
-        let assurance = light_client.prove(&self.decision, &self.proof, signatures)?;
+        light_client.prove(&self.decision, &self.proof, signatures)?;
         // The last decision of an epoch stays the newest until the next epoch certifies a block.
-        if assurance != Assurance::Verified && !self.top().ends_epoch() {
+        if light_client.has_ended(self.epoch()) && !self.top().ends_epoch() {
             return Err(mismatch("the certificate belongs to a past epoch"));
         }
         if height != 0 && self.decision.height != Height::new(height) {
             return Err(mismatch("the decision has another height than requested"));
         }
         Ok(self.decision)
+    }
+
+    /// Completes the proof, which stays unverified.
+    #[must_use]
+    pub fn into_branch(
+        self,
+        head: GenesisHead,
+        epoch_changes: List<EpochChange, EPOCH_CHANGES_MAX>,
+    ) -> Branch {
+        Branch { head, epoch_changes, decision: self.decision, proof: self.proof }
     }
 
     /// Returns the certificate that [`Self::check`] verifies, with the decision that it signs.
@@ -176,12 +188,12 @@ pub fn check_leaves<'a>(
 
 /// Returns the hash of a transaction leaf, unless the leaf leaves out its event's payload.
 pub(crate) fn hash_of_whole(leaf: &TxLeaf) -> Result<Digest, Refusal> {
-    let Item::Event(bytes) = &leaf.item else { return Ok(leaf.hash()) };
-    match SignedEvent::decode_in_leaf(&bytes.share()) {
-        Ok(event) if event.is_payload_left_out() => Err(mismatch(PAYLOAD_LEFT_OUT)),
-        Ok(event) => Ok(TxLeaf::hash_of_event(leaf.index, leaf.author, leaf.outcome, &event)),
-        Err(_) => Ok(leaf.hash()),
+    let Item::Event(bytes) = &leaf.item else { return leaf.hash() };
+    let event = SignedEvent::read_in_leaf(&bytes.share())?;
+    if event.is_payload_left_out() {
+        return Err(mismatch(PAYLOAD_LEFT_OUT));
     }
+    Ok(TxLeaf::hash_of_event(leaf.index, leaf.author, leaf.outcome, &event))
 }
 
 /// Verifies consecutive audit leaves from index `from`, given the inclusion path of the last leaf.
@@ -230,7 +242,7 @@ pub fn check_item(
     let receipt: Receipt = decode_canonical(bytes)?;
     let redriven = if verified.outcome == Code::RedriveApplied { receipt.leaf.item.event() } else { None };
     let redriven = redriven.filter(|event| event.id() == id);
-    if verified.item != id && redriven.is_none() {
+    if verified.item != Some(id) && redriven.is_none() {
         return Err(mismatch("the receipt belongs to another item"));
     }
     Ok(CheckedItem { verified, receipt, redriven })

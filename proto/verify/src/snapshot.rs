@@ -9,6 +9,7 @@
 use cybermesh_proto::consensus::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::snapshot::{BlocksRequest, PastBlock, SnapshotHead, SnapshotPiece, SnapshotRequest};
 use cybermesh_proto::wire::{Wire as _, encode_canonical};
 use cybermesh_proto::{Code, Height, Refusal};
@@ -116,6 +117,7 @@ impl HeadVerifier {
             return Err(Refusal::new(Code::WireTooLarge, "the epoch changes exceed 256 MiB"));
         }
         let next = epoch_change.follow(&self.committee, signatures)?;
+        next.set.check(next.scheme, signatures)?;
         if self.certified().is_some_and(|decision| *decision != epoch_change.decision) {
             return Err(false_piece("the head and the epoch change end the epoch differently"));
         }
@@ -216,6 +218,10 @@ fn check_head(
     if decision.chain != committee.chain {
         let note = format!("the snapshot is of chain {}, not of chain {}", decision.chain, committee.chain);
         return Err(Refusal::new(Code::SnapshotOtherChain, note));
+    }
+    // Unlike a proof, a snapshot becomes the state of a node, which must know the rules of its rows.
+    if decision.epoch >= committee.epoch {
+        check_not_too_new(committee.protocol)?;
     }
     if decision.epoch != committee.epoch {
         return Ok(());

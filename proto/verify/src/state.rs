@@ -91,7 +91,7 @@ impl SubtreeList {
 
     /// Returns all rows of the subtree, ascending by key.
     pub fn finish(mut self) -> Result<Vec<Row>, Refusal> {
-        if root_of_leaves(&self.leaves, 0) != self.root {
+        if self.rows.len() as u64 != self.count || root_of_leaves(&self.leaves, 0) != self.root {
             return Err(self.false_list());
         }
         self.rows.sort_unstable();

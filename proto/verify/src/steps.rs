@@ -1,4 +1,4 @@
-//! The steps in which a receipt is verified, numbered as in `docs/reference/wire.md`.
+//! The steps in which a receipt is verified.
 
 use cybermesh_proto::{Code, numbered};
 
@@ -9,30 +9,26 @@ numbered! {
         MemoryChain = 1 "chain of the epoch memory",
         /// The receipt has the canonical encoding and a valid shape.
         Encoding = 2 "encoding",
-        /// The genesis has the trusted hash.
+        /// The head of the genesis has the trusted hash.
         Genesis = 3 "genesis",
-        /// The outcome is a known code.
-        Outcome = 4 "outcome",
         /// The leaf is in the decision's block.
-        Leaf = 5 "leaf in the block",
+        Leaf = 4 "leaf in the block",
         /// The decision names the chain, and is the top or in the top's history.
-        History = 6 "decision in the history",
+        History = 5 "decision in the history",
         /// The epoch changes agree with the memory.
-        RememberedEnds = 7 "remembered epoch ends",
+        RememberedEnds = 6 "remembered epoch ends",
         /// The epoch changes lead from the genesis to the newest committee.
-        EpochChanges = 8 "epoch changes",
+        EpochChanges = 7 "epoch changes",
         /// Both decisions are within their epochs.
-        Heights = 9 "heights within their epochs",
+        Heights = 8 "heights within their epochs",
         /// The certificate certifies the top.
-        Certificate = 10 "certificate",
+        Certificate = 9 "certificate",
         /// Both decisions agree with the epoch ends that they prove.
-        ProvenEnds = 11 "proven epoch ends",
-        /// The item can be decoded.
-        Item = 12 "item",
+        ProvenEnds = 10 "proven epoch ends",
         /// The producer's signatures are valid, if the caller gave the producer's keys.
-        Producer = 13 "producer's signatures",
+        Producer = 11 "producer's signatures",
         /// The known ends become the new memory.
-        NewMemory = 14 "new epoch memory",
+        NewMemory = 12 "new epoch memory",
     }
 }
 

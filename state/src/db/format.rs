@@ -4,8 +4,8 @@
 //! program refuses a foreign store without touching it:
 //!
 //! ```text
-//!   9              the layout of families, keys and values
-//!   protocol 17    the protocol version that a program must support to read this layout
+//!   1              the layout of families, keys and values
+//!   protocol 1    the protocol version that a program must support to read this layout
 //! ```
 //!
 //! A migration runs only after its protocol version has become active, so the previous program can return until then.
@@ -13,7 +13,6 @@
 //! a full disk. A program must read the rows of both layouts, because a version becomes active between two starts.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::Path;
 
 use cybermesh_proto::protocol::Supported;
@@ -23,11 +22,9 @@ use crate::directory;
 use crate::error::StateError;
 use crate::family::Family;
 
-/// The format of a new store, and the oldest one that this program reads.
-pub(super) const FIRST: Format = Format { number: 9, protocol: 17 };
+/// The format of a new store.
+pub(super) const FIRST: Format = Format { number: 1, protocol: 1 };
 const FILE: &str = "FORMAT";
-/// The first layout had no such file.
-const NUMBER_WITHOUT_FILE: u32 = 1;
 /// The beginning of a migration's key in the family of the marks. The format's number follows.
 const CURSOR: &[u8] = &[1, 0, b'g'];
 /// The cursor of a finished migration, which is above all keys.
@@ -57,16 +54,9 @@ impl Format {
     fn read(store: &'static str, database: &Path) -> Result<Self, StateError> {
         let unreadable =
             |cause: &dyn std::fmt::Display| StateError::disk(store, "read the file FORMAT", cause);
-        let text = match fs::read_to_string(database.join(FILE)) {
-            Ok(text) => text,
-            Err(cause) if cause.kind() == ErrorKind::NotFound => NUMBER_WITHOUT_FILE.to_string(),
-            Err(cause) => return Err(unreadable(&cause)),
-        };
+        let text = fs::read_to_string(database.join(FILE)).map_err(|cause| unreadable(&cause))?;
         let parse = |word: Option<&str>| word.unwrap_or_default().parse().map_err(|cause| unreadable(&cause));
         let number = parse(text.lines().next())?;
-        if number < FIRST.number {
-            return Err(StateError::Format { store, found: number, supported: FIRST.number });
-        }
         Ok(Self { number, protocol: parse(text.lines().find_map(|line| line.strip_prefix("protocol ")))? })
     }
 

@@ -108,11 +108,11 @@ pub(crate) const SPEC: DbSpec = DbSpec {
 };
 
 const MIGRATIONS: &[Migration] = &[
-    // Protocol version 18 exists only for tests. Its layout has a copy of each header among the marks.
+    // Protocol version 2 exists only for tests. Its layout has a copy of each header among the marks.
     #[cfg(debug_assertions)]
     Migration {
-        format: 10,
-        protocol: 18,
+        format: 2,
+        protocol: 2,
         family: HEADERS,
         batch_rows: 64,
         change: |batch, key, header| batch.put(&MARKS, &keys::key(&[&[2], key]), header),

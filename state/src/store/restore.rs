@@ -134,8 +134,8 @@ impl From<TiledLog> for Log {
 }
 
 impl StateReader {
-    /// Returns the hashes of one tile for the head of a snapshot.
-    pub(crate) fn tile(&self, log: TiledLog, span: TileSpan) -> Result<Vec<Digest>, StateError> {
+    /// Returns the hashes of one tile.
+    pub fn tile(&self, log: TiledLog, span: TileSpan) -> Result<Vec<Digest>, StateError> {
         self.hashes(log.into(), span.level, span.first, span.first + span.count)
     }
 }

@@ -5,7 +5,7 @@
 //! the rows of a tile and fails if they have a gap.
 
 use cybermesh_proto::Digest;
-use cybermesh_proto::merkle::{Frontier, leaf_hash, node_hash, root_of};
+use cybermesh_proto::merkle::{Frontier, Tiled, leaf_hash, node_hash};
 
 use super::{StateReader, TILES, keys};
 use crate::db::Batch;
@@ -59,9 +59,15 @@ pub(super) fn put(batch: &mut Batch<'_>, log: Log, mut added: Vec<(u8, u64, Dige
     }
 }
 
-/// Returns the largest power of two below `size`, which must be at least 2.
-const fn split_point(size: u64) -> u64 {
-    size.next_power_of_two() / 2
+/// One log of a store.
+struct Stored<'a>(&'a StateReader, Log);
+
+impl Tiled for Stored<'_> {
+    type Error = StateError;
+
+    fn hashes(&self, level: u8, low: u64, high: u64) -> Result<Vec<Digest>, StateError> {
+        self.0.hashes(self.1, level, low, high)
+    }
 }
 
 impl StateReader {
@@ -88,53 +94,7 @@ impl StateReader {
         if index >= size {
             return Ok(None);
         }
-        let (_, path) = self.descend(log, index, size, |low, high| high - low == 1)?;
-        Ok(Some(path))
-    }
-
-    /// Returns the proof that the first `old` leaves are a prefix of the first `new` leaves, or `None` if
-    /// `old > new`.
-    pub fn consistency(&self, log: Log, old: u64, new: u64) -> Result<Option<Vec<Digest>>, StateError> {
-        self.check_log_size(log, new)?;
-        if old > new {
-            return Ok(None);
-        }
-        if old == 0 || old == new {
-            return Ok(Some(Vec::new()));
-        }
-        let (low, mut path) = self.descend(log, old - 1, new, |_, high| high == old)?;
-        // If the old tree is a complete left subtree, the verifier already knows its root and the proof omits
-        // it.
-        if low > 0 {
-            path.insert(0, self.range_root(log, low, old)?);
-        }
-        Ok(Some(path))
-    }
-
-    /// Walks from the root over `size` leaves towards leaf `index`, until `is_end` accepts the subtree over the
-    /// leaves `low..high`. Returns `low` and the path from that subtree to the root.
-    fn descend(
-        &self,
-        log: Log,
-        index: u64,
-        size: u64,
-        is_end: impl Fn(u64, u64) -> bool,
-    ) -> Result<(u64, Vec<Digest>), StateError> {
-        let mut low = 0;
-        let mut high = size;
-        let mut path = Vec::new();
-        while !is_end(low, high) {
-            let middle = low + split_point(high - low);
-            if index < middle {
-                path.push(self.range_root(log, middle, high)?);
-                high = middle;
-            } else {
-                path.push(self.range_root(log, low, middle)?);
-                low = middle;
-            }
-        }
-        path.reverse();
-        Ok((low, path))
+        Stored(self, log).inclusion_path(index, size).map(Some)
     }
 
     fn check_log_size(&self, log: Log, size: u64) -> Result<(), StateError> {
@@ -151,34 +111,7 @@ impl StateReader {
 
     /// Rebuilds the frontier of a log at `size` from its tiles.
     pub(super) fn frontier(&self, log: Log, size: u64) -> Result<Frontier, StateError> {
-        let mut low = 0;
-        let mut peaks = Vec::new();
-        while low < size {
-            let bits = (size - low).ilog2();
-            peaks.push(self.perfect_root(log, bits, low >> bits)?);
-            low += 1 << bits;
-        }
-        Frontier::from_parts(size, peaks).ok_or_else(|| TILES.damaged(&[], "invalid frontier"))
-    }
-
-    /// Returns the root of the subtree over the leaves `low..high`.
-    fn range_root(&self, log: Log, low: u64, high: u64) -> Result<Digest, StateError> {
-        let size = high - low;
-        if size.is_power_of_two() {
-            let bits = size.ilog2();
-            return self.perfect_root(log, bits, low >> bits);
-        }
-        let middle = low + split_point(size);
-        Ok(node_hash(&self.range_root(log, low, middle)?, &self.range_root(log, middle, high)?))
-    }
-
-    /// Returns the root of the `index`-th perfect subtree of 2^bits leaves.
-    fn perfect_root(&self, log: Log, bits: u32, index: u64) -> Result<Digest, StateError> {
-        let level = (bits / TILE_BITS) as u8;
-        let inside = bits % TILE_BITS;
-        let low = index << inside;
-        let high = (index + 1) << inside;
-        Ok(root_of(&self.hashes(log, level, low, high)?))
+        Stored(self, log).frontier(size)
     }
 
     /// Returns the hashes `low..high` of one level. The range must be within one tile.

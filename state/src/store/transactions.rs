@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use cybermesh_proto::consensus::{Batch, BatchRef, Decision, Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::merkle::{BlockTree, Path};
+use cybermesh_proto::merkle::{BlockTree, Path, leaf_hash_of};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{Count, Digest, Height};
@@ -75,7 +75,7 @@ impl Transaction {
     }
 
     fn hash(&self) -> Digest {
-        let Some(event) = self.in_bundle() else { return self.leaf().hash() };
+        let Some(event) = self.in_bundle() else { return leaf_hash_of(&self.leaf()) };
         let ItemEntry { batch, outcome, .. } = self.entry;
         TxLeaf::hash_of_event(Count::new(self.index.into()), batch.author, outcome, event)
     }

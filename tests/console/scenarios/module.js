@@ -17,9 +17,9 @@ async function served(cluster, path) {
   return Buffer.from(await response.arrayBuffer());
 }
 
-/** Returns all fields of a case that describe its result. */
+/** Returns all fields of a case that describe its result. Only the id of an event is specified. */
 function expectation({ name, bytes, chain, memory, producer, ...expected }) {
-  return expected;
+  return expected.kind === 'event' ? expected : { ...expected, item: null };
 }
 
 /** Renders a report with the field names of the vectors. */
@@ -66,7 +66,7 @@ export const tests = {
     const cases = receiptCases();
     for (const one of cases) {
       const { report, ms } = await tab.page.evaluate(verifyInPage, one);
-      assert.deepEqual(verdict(report), expectation(one), one.name);
+      assert.deepEqual(expectation(verdict(report)), expectation(one), one.name);
       assert.equal(report.steps.some((step) => step.state === 'failed'), !report.ok, one.name);
       if (report.ok) times.push(ms);
     }

@@ -75,11 +75,11 @@ export const tests = {
   async 'the steps say what holds, what fails, and what was not checked'() {
     const { chain, bytes } = receiptCase('Ed25519: applied');
     const tab = await check(chain, bytes);
-    await tab.page.getByText('All 14 verification steps').click();
-    await tab.shows(/^12\. .*:\W*holds$/m, /^13\. .*:\W*not checked$/m, 'not in the certificate');
+    await tab.page.getByText('All 12 verification steps').click();
+    await tab.shows(/^10\. .*:\W*holds$/m, /^11\. .*:\W*not checked$/m, 'not in the certificate');
     await hashField(tab).fill('ab'.repeat(32));
-    await tab.concludes('The file is invalid.');
-    await tab.page.getByText('All 14 verification steps').click();
+    await tab.concludes('The file is unproven.');
+    await tab.page.getByText('All 12 verification steps').click();
     await tab.shows(/^2\. .*:\W*passed$/m, /^3\. .*:\W*fails \(genesis\.other\)$/m, /^4\. .*:\W*not reached$/m);
     assert.equal(await tab.main.locator('.ok').count(), 0);
   },
@@ -125,14 +125,13 @@ export const tests = {
     await expectAccessible(tab, 'verify, failed');
   },
 
-  async 'a receipt of a newer format is too new, and not invalid'() {
+  async 'a receipt of an unknown format is unproven, like a forged one'() {
     const { chain, bytes } = receiptCase('Ed25519: applied');
     const newer = Buffer.from(bytes);
     newer[1] += 1;
     const tab = await check(chain, newer);
-    await tab.concludes('The file is unverified.');
-    await tab.shows('Too new', 'protocol.too_new');
-    assert.equal(await tab.proofs('failed').count(), 0);
+    await tab.concludes('The file is unproven.');
+    await expectRefusal(tab, 'Unproven', 'wire.version');
   },
 
   async 'a receipt of another chain fails with genesis.other'() {

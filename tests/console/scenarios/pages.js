@@ -35,7 +35,7 @@ const CONTENT = {
   case: [CASE, TYPE, ATTACKER, 'edge-2'],
   block: [TYPE, ATTACKER, 'edge-1'],
   rules: [ATTACKER, DENIED, REASON, COMPLETE],
-  validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step', /Protocol version \d+ is active/, /protocol 17/],
+  validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step', /Protocol version \d+ is active/, /protocol 1/],
   health: [/disk/i, '4 of 4', '3 are needed', /Events per second since [\d-]+ \d\d:\d\d UTC/, /finality/i, 'Result'],
 };
 

@@ -7,23 +7,23 @@ from datetime import datetime
 from hashlib import sha256
 
 from cybermesh.genesis import open_genesis
-from cybermesh.messages import SUBJECT
 from cybermesh.protobuf import BYTES, MESSAGE, STRING, UINT32, UINT64, Field, Message, decode
 from forwarder import Forwarder, Setup, assert_archived
 from support import ROOT, assert_equal, assert_in, assert_same_list, until
 from systems import Postgres
 from validators import EVENTS, Cluster
 
+SUBJECT = Message("Subject", Field(1, "kind", STRING), Field(2, "value", STRING))
 REPUTATION = Message(
     "Reputation",
     Field(1, "subject", MESSAGE, SUBJECT),
     Field(2, "score_bp", UINT32),
     Field(3, "at_ms", UINT64),
     Field(4, "producers", UINT32),
-    Field(6, "half_life_ms", UINT64),
-    Field(7, "fading_bp", BYTES),
-    Field(8, "scope", STRING),
-    Field(9, "nonce", BYTES),
+    Field(5, "half_life_ms", UINT64),
+    Field(6, "fading_bp", BYTES),
+    Field(7, "scope", STRING),
+    Field(8, "nonce", BYTES),
 )
 
 
@@ -90,7 +90,7 @@ def state(setup: Setup) -> str:
 
 
 def tables(setup: Setup) -> str:
-    """Items, evidence, snapshots and validators equal the chain's, in a database of the first version, which the sink upgrades."""
+    """Items, evidence, snapshots and validators equal the chain's, in a database whose owner has created the tables."""
     cluster, postgres, name = setup.cluster, setup.postgres, "tables"
     sink, kind = postgres.sink(name), "Evidence.Captured.v1"
     described = {"title": "Login of Zoë", "labels": {"user": "Zoë"}}
@@ -99,7 +99,7 @@ def tables(setup: Setup) -> str:
     cluster.apply([evidence, repeated, cluster.sign()])
     height = until("the outcome of the invalid event", lambda: cluster.outcomes.get(rejected[0]))["height"]
     height = max(height, cluster.load(1))
-    members = [one.ed25519 for one in open_genesis(*cluster.trust).validators.content]
+    members = [one.ed25519 for one in open_genesis(*cluster.trust).committee.validators.content]
 
     postgres.query(name, (ROOT / "ingest/forward/src/archive/migrations/001-tables.sql").read_text())
     # The archive seems to know a validator that has left, one that stays, and a first copy of an event.
@@ -111,7 +111,7 @@ def tables(setup: Setup) -> str:
     with Forwarder(setup, name, [sink]) as forwarder:
         forwarder.reach(height, name)
         _stop(forwarder, postgres, name)
-        assert_equal(postgres.query(name, "SELECT version FROM schema_versions ORDER BY 1"), [(2,), (3,)], "the versions")
+        assert_equal(postgres.query(name, "SELECT version FROM schema_versions ORDER BY 1"), [(1,)], "the versions")
         postgres.query(name, "INSERT INTO schema_versions VALUES (1000)")
         assert_in("use a newer program", forwarder.start().wait_for_log("sink_stopped", name)["error"], "a later version")
     indexes = str(postgres.query(name, "SELECT tablename, indexdef FROM pg_indexes WHERE schemaname = 'public'"))

@@ -9,9 +9,7 @@ from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 
 from archive import archived_rows, rule
-from cybermesh.certificates import check
-from cybermesh.payload import Block
-from cybermesh.peers import Evidence
+from cybermesh import cbor, hashes, verify_receipt
 from cybermesh.receipt import Receipt
 from cybermesh.schema import decode_canonical
 from forwarder import Forwarder, Setup, assert_archived
@@ -88,13 +86,15 @@ def equivocation(setup: Setup) -> str:
         with Forwarder(setup, name, [postgres.sink(name)], cluster=cluster) as forwarder:
             forwarder.reach(last := cluster.load(1), name)
         assert_archived(cluster, postgres, name, last)
-        committee, evidence = cluster.epochs().committee(0), decode_canonical(Evidence, proof)
-        receipt = cluster.get(f"/v1/events/{evidence.identity().hex()}", proof="true")["proof"]["receipt"]
-    check(evidence, committee)
+        committee = cluster.epochs().committee(0)
+        # The id names the offence: two proposals, in epoch 0, by the leader, for view 1.
+        evidence_id = hashes.tagged("cybermesh/evidence/v1", cbor.encode([1, committee.chain, 0, LEADER, 1]))
+        receipt = cluster.get(f"/v1/events/{evidence_id.hex()}", proof="true")["proof"]["receipt"]
+    assert_equal(verify_receipt(b64decode(receipt), committee.chain).content, proof, "the decided evidence")
     leaf = decode_canonical(Receipt, b64decode(receipt)).leaf
 
     columns = {
-        "evidence_id": evidence.identity(),
+        "evidence_id": evidence_id,
         "type": "equivocation.proposals",
         "offender_id": committee.validator(LEADER).ed25519,
         "view": 1,
@@ -108,8 +108,8 @@ def equivocation(setup: Setup) -> str:
     [row] = postgres.query(name, "SELECT * FROM evidence")
     for (column, expected), found in zip(columns.items(), row, strict=True):
         assert_equal(found, expected, f"evidence.{column}")
-    item = (height, leaf.index, evidence.identity(), "evidence", proof, *[None] * 5, "evidence.applied", *[None] * 5)
-    assert_equal(postgres.query(name, "SELECT * FROM transactions WHERE tx_id = %s", evidence.identity()), [item], "the item")
+    item = (height, leaf.index, evidence_id, "evidence", proof, *[None] * 5, "evidence.applied", *[None] * 5)
+    assert_equal(postgres.query(name, "SELECT * FROM transactions WHERE tx_id = %s", evidence_id), [item], "the item")
     return f"{cluster.names[leaf.author]} reported two proposals of {cluster.names[LEADER]} at height {height}"
 
 
@@ -134,8 +134,9 @@ def _replace(setup: Setup, cluster: Cluster, stack: ExitStack, old: str, new: st
 
 
 def _proposer(cluster: Cluster, height: int) -> bytes:
-    header = decode_canonical(Block, b64decode(cluster.get(f"/v1/blocks/{height}", proof="true")["proof"]["block"]["block"])).header
-    return cluster.epochs().committee(header.epoch).validator(header.proposer).ed25519
+    header = cbor.decode(b64decode(cluster.get(f"/v1/blocks/{height}", proof="true")["proof"]["block"]["block"]))[0]
+    epoch, proposer = header[2], header[7]
+    return cluster.epochs().committee(epoch).validator(proposer).ed25519
 
 
 def epochs(setup: Setup) -> str:

@@ -11,7 +11,7 @@ from secrets import token_hex
 from cybermesh.key_file import open_key_file
 from cybermesh.qsl import envelope
 from cybermesh.refusal import Refusal
-from cybermesh.transactions import check_in_outbox, record_from_bytes
+from cybermesh.outbox import check_in_outbox, record_from_bytes
 from forwarder import Forwarder, Logged, Setup, toml
 from support import KIT, ROOT, Process, assert_equal, assert_in, assert_same_list, run
 from systems import REGION

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from urllib.request import Request
 
 import redis
-from cybermesh.transactions import check_in_outbox, record_from_bytes
+from cybermesh.outbox import check_in_outbox, record_from_bytes
 from forwarder import Forwarder, Setup
 from sources import new_gateway
 from support import TIMEOUT_S, assert_equal, assert_in, free_port, open_url, run

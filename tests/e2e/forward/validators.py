@@ -19,9 +19,11 @@ from cybermesh.events import event_id as id_of
 from cybermesh.event_json import event_from_fields
 from cybermesh.genesis import open_genesis
 from cybermesh.key_file import open_key_file
-from cybermesh.nodes import proven_decision
-from cybermesh.rules import _subtree
+from cybermesh.messages import EVENT
+from cybermesh.nodes import from_base64, proven_decision
+from cybermesh.protobuf import encode
 from cybermesh.schema import decode_canonical
+from cybermesh.state import EntryProof, SubtreeList
 from cybermesh.streams import follow_stream
 from support import TIMEOUT_S, assert_equal, position_of, until
 
@@ -69,7 +71,7 @@ class Cluster(clusters.Nodes):
             "payload_text": json.dumps({"number": seq} if data is None else data),
         } | fields
         event = event_from_fields(fields, keys.key_list.kid())
-        return id_of(event).hex(), sign_bundle([event], keys)
+        return id_of(encode(EVENT, event)).hex(), sign_bundle([event], keys)
 
     def submit(self, events: list, rate: float = 400) -> dict:
         """Posts signed events to all nodes in turn, and returns for each id the time at which the event was due."""
@@ -119,7 +121,7 @@ class Cluster(clusters.Nodes):
     def epochs(self) -> KnownEpochs:
         """Returns the validator sets, as the kit verifies them from the genesis hash."""
         changes = self.get("/v1/epoch-changes", from_epoch=0)["epoch_changes"]
-        return KnownEpochs(open_genesis(*self.trust), [decode_canonical(EpochChange, b64decode(one)) for one in changes], None)
+        return KnownEpochs(open_genesis(*self.trust).committee, [from_base64(EpochChange, one) for one in changes], None)
 
     def proven_decision(self, height: int) -> Decision:
         """Returns a decision, as the kit verifies it from the genesis hash."""
@@ -130,7 +132,13 @@ class Cluster(clusters.Nodes):
         until(f"the certificate of height {lowest}", lambda: self.height() >= lowest)
         decision, rules = self.proven_decision(self.height()), {}
         for scope in ("*", "acme"):
-            rules |= _subtree(lambda path, query: self.get(path, **query), decision, "rules", scope)
+            path = f"/v1/subtrees/rules/{scope}"
+            entry = from_base64(EntryProof, self.get(path, height=decision.height)["entry"])
+            rows = SubtreeList(f"\x0b{scope}\0".encode(), entry, decision.state_root)
+            while wanted := rows.wanted():
+                page = self.get(path, height=decision.height, **{"from": wanted.hex()})["rows"]
+                rows.add([(b64decode(row["key"]), b64decode(row["value"])) for row in page])
+            rules |= rows.finish()
         return decision.height, rules
 
     def _follow(self) -> None:

@@ -97,7 +97,7 @@ class Cluster(clusters.Cluster):
         event = Bundle.decode(file.read_bytes()).events[0].event
         if language == "python":
             return result_of(lambda: self.reader_keys(reader).decrypt(encode(EVENT, event)).decode())
-        why = self.program, "--output", "json", "event", "why", event_id(event).hex(), "--reader-key", key, *self.passphrase
+        why = self.program, "--output", "json", "event", "why", event.id.hex(), "--reader-key", key, *self.passphrase
         output = run(["sh", "-c", '"$@" 2>&1; echo "exit $?"', "sh", *why], env=self.env)
         if output.endswith("exit 6\n") and "payload.unreadable" in output:
             return "payload.unreadable"
@@ -206,7 +206,7 @@ def producer_stores_and_sends_only_ciphertexts(cluster: Cluster) -> None:
 
     def are_decided() -> bool:
         encoded = [read.leaf.event for read in next(reads) if read.status == NEXT and read.leaf.event]
-        events.update({event_id(decode_event(event)): event for event in encoded})
+        events.update({event_id(event): event for event in encoded})
         return set(ids) <= events.keys()
 
     until("the records of the events", are_decided)
@@ -257,7 +257,7 @@ def copy_of_another_stream_moves_no_number(cluster: Cluster) -> None:
 def unknown_demand_requires_all_signatures(cluster: Cluster) -> None:
     keys = open_key_file(cluster.key)
     seal = Bundle.decode(sign_bundle([event_from_fields(FINDING | {"seq": 1}, keys.key_list.kid())], keys)).seal
-    seal.halves = seal.halves[:1]
+    seal.signatures = seal.signatures[:1]
     results = [result_of(lambda: seal.verify(keys.key_list, demand)) for demand in (2, 1, None, "whole")]
     assert_equal(results, [None] + ["authn.deny.half_missing"] * 3)
 

@@ -5,16 +5,13 @@
 The script prints one line for each check, then `N passed, M failed`.
 """
 
-import io
-import json
 import os
-import runpy
 import sqlite3
 import sys
 import tempfile
 import threading
 import time
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -22,21 +19,18 @@ from unittest.mock import patch
 import confluent_kafka as client
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from cybermesh.__main__ import main as run_command
+from chains import EVENTS, POLICY, Chain
 from cybermesh.bundle import Bundle
 from cybermesh.kafka import SignedProducer, _reader, _up_to, follow, follow_records
+from cybermesh.genesis import open_genesis
+from cybermesh.hashes import sha256
 from cybermesh.keyring import from_seeds
 from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord, RecordVerifier
 from cybermesh.refusal import Refusal
-from cybermesh.rules import follow_rules
-from cybermesh.saved import read_saved
 from cybermesh.announced import decode_value, encode_value
 from cybermesh.seqs import Seqs
-from cybermesh.winner import ALLOW, DENY, LIST, QUARANTINE, REQUESTED
-from support import KIT, ROOT, TIMEOUT_S, Process, assert_equal, run, run_checks
+from support import TIMEOUT_S, assert_equal, run, run_checks
 
-VECTORS = ROOT / "proto" / "vectors" / "saved.json"
-EVENTS, POLICY = ("control.events.v1", 3), ("control.policy.v1", 0)
 TOPICS = [("ai.anomalies.v1", 4), (COMMITS[0], 1), (EPOCHS[0], 1), (EVENTS[0], 4), (POLICY[0], 4)]
 KEYS = from_seeds("producer", [bytes([1]) * 32, bytes([2]) * 32])
 FINDING = {
@@ -80,10 +74,7 @@ def main() -> int:
         expired_proofs_and_partitions_are_gaps,
         records_after_their_commits_record_are_no_gap,
         records_just_before_their_commits_record_are_applied,
-        unreadable_record_waits_for_a_possible_upgrade,
-        only_a_certified_upgrade_stops_the_consumer,
-        the_agent_denies,
-        the_agent_blocks_a_quarantine,
+        consumer_goes_on_after_an_upgrade,
     )
     with tempfile.TemporaryDirectory() as folder:
         code = run_checks(checks, settings, Path(folder))
@@ -137,7 +128,7 @@ def numbers_are_spent_once(settings: dict, folder: Path) -> None:
     bundles = _received(settings)
     _assert_gapless(bundles)
     assert_equal(len({events[0].event.stream for events in bundles}) > 1, True)
-    assert_equal(sorted(signed.id() for events in bundles for signed in events), sorted(one.result(0) for one in futures))
+    assert_equal(sorted(signed.event.id for events in bundles for signed in events), sorted(one.result(0) for one in futures))
 
 
 def lost_seq_file_resumes_above_used_numbers(settings: dict, folder: Path) -> None:
@@ -147,7 +138,7 @@ def lost_seq_file_resumes_above_used_numbers(settings: dict, folder: Path) -> No
         producer = _producer(settings, folder / name, highest)
         futures = [producer.send({**FINDING, "entity_value": "10.9.9.9"}) for _ in range(5)]
         assert_equal(producer.flush(), 0)
-        seqs = {signed.id(): signed.event.seq for events in _received(settings) for signed in events}
+        seqs = {signed.event.id: signed.event.seq for events in _received(settings) for signed in events}
         return [seqs[future.result(0)] for future in futures]
 
     begun = numbers("one", 0)[0]
@@ -281,15 +272,14 @@ def twenty_kills_lose_and_duplicate_nothing(_settings: dict, folder: Path) -> No
     inner.flush()
 
 
-def _vector(name: str | None = None) -> dict:
-    """Returns the case of this name, or the first one."""
-    cases = {case["name"]: case for case in json.loads(VECTORS.read_text(encoding="utf-8"))["cases"]}
-    for case in cases.values():
-        for field, splice in case.items():
-            if isinstance(splice, dict) and "base" in splice:
-                base, at = cases[splice["base"]][field], 2 * splice["at"]
-                case[field] = base[:at] + splice["insert"] + base[at + 2 * splice["remove"] :]
-    return cases[name or next(iter(cases))]
+def _four_heights() -> tuple:
+    """Returns a genesis, its hash, and the records of four heights. Other validators decide the last height."""
+    chain = Chain()
+    for _ in range(3):
+        chain.emit()
+    chain.change_epoch("second", 1)
+    chain.emit()
+    return *chain.trust, chain.published
 
 
 def _publish(settings: dict, records) -> None:
@@ -299,12 +289,9 @@ def _publish(settings: dict, records) -> None:
     assert_equal(producer.flush(30), 0)
 
 
-def only_proven_records_are_applied(settings: dict, folder: Path) -> None:
+def only_proven_records_are_applied(settings: dict, _folder: Path) -> None:
     """The consumer leaves out repeats, and classifies forged and reordered records in partition order."""
-    case = _vector()
-    (folder / "saved").write_bytes(bytes.fromhex(case["bytes"]))
-    with open(folder / "saved", "rb") as file:
-        kept = [(partition_id, value) for partition_id, _offset, value in read_saved(file)]
+    genesis, chain, kept = _four_heights()
     events = [value for partition_id, value in kept if partition_id == EVENTS]
     altered = events[3][:-1] + bytes([events[3][-1] ^ 1])
     unproven = events[3].replace((4).to_bytes(32, "big"), (9).to_bytes(32, "big"))
@@ -317,7 +304,6 @@ def only_proven_records_are_applied(settings: dict, folder: Path) -> None:
     _publish(settings, [*[(COMMITS, encode_value(forgery))] * 2500, *[(COMMITS, commits)] * 2000])
     # The proofs arrive last, so the event records must wait.
     _publish(settings, [(partition_id, value) for partition_id, value in kept if partition_id != EVENTS])
-    genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
     found = [
         (read.status, read.number or read.refusal.code)
         for read in next(follow(settings, genesis, chain, [EVENTS[0]]))
@@ -329,15 +315,10 @@ def only_proven_records_are_applied(settings: dict, folder: Path) -> None:
 def expired_beginning_is_reported_as_a_gap(_settings: dict, _folder: Path) -> None:
     """An agent that silently started at the third rule would miss the first two denials."""
     inner, broker = _mock_broker()
-    case = _vector()
-    kept = [
-        (partition_id, value)
-        for partition_id, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))
-    ]
+    genesis, chain, kept = _four_heights()
     first = [value for partition_id, value in kept if partition_id == POLICY][:2]
     settings = {"bootstrap.servers": broker, "log_level": 0}
     _publish(settings, [(partition_id, value) for partition_id, value in kept if value not in first])
-    genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
     found = next(follow(settings, genesis, chain, [POLICY[0]]))
     assert_equal([(read.status, read.number, read.after) for read in found], [(GAP, 3, 0), (NEXT, 4, None)])
     inner.flush()
@@ -345,12 +326,7 @@ def expired_beginning_is_reported_as_a_gap(_settings: dict, _folder: Path) -> No
 
 def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> None:
     """The consumer detects gaps that no later sequence number reveals."""
-    case = _vector()
-    kept = [
-        (partition_id, value)
-        for partition_id, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))
-    ]
-    genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
+    genesis, chain, kept = _four_heights()
     commits, rules = ([value for partition_id, value in kept if partition_id == one] for one in (COMMITS, POLICY))
     gaps = []
     for expired in (commits[:-1], commits, rules, rules[-1:], []):
@@ -365,8 +341,7 @@ def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> No
 def records_after_their_commits_record_are_no_gap(_settings: dict, _folder: Path) -> None:
     """A bridge has died after a commits record, and another bridge writes the records of that height."""
     inner, broker = _mock_broker()
-    case = _vector()
-    kept = [(one, value) for one, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
+    genesis, chain, kept = _four_heights()
     rules = [record for record in kept if record[0] == POLICY]
     settings = {"bootstrap.servers": broker, "log_level": 0}
     _publish(settings, [record for record in kept if record != rules[-1]])
@@ -382,7 +357,7 @@ def records_after_their_commits_record_are_no_gap(_settings: dict, _folder: Path
                 _publish(settings, rules)
             return super().waits_below(ends)
 
-    records = Late(bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"]), [POLICY[0]])
+    records = Late(open_genesis(genesis, chain), [POLICY[0]])
     found = next(follow_records(settings, records))
     assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])
     inner.flush()
@@ -391,8 +366,7 @@ def records_after_their_commits_record_are_no_gap(_settings: dict, _folder: Path
 def records_just_before_their_commits_record_are_applied(_settings: dict, _folder: Path) -> None:
     """A lying bridge writes the only copies of records, and their proofs when the consumer has read to the end."""
     inner, broker = _mock_broker()
-    case = _vector()
-    kept = [(one, value) for one, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
+    genesis, chain, kept = _four_heights()
     settings = {"bootstrap.servers": broker, "log_level": 0}
     _publish(settings, [record for record in kept if record[0] != COMMITS])
 
@@ -407,7 +381,7 @@ def records_just_before_their_commits_record_are_applied(_settings: dict, _folde
                 _publish(settings, [record for record in kept if record[0] == COMMITS])
             return super().poll()
 
-    records = Premature(bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"]), [POLICY[0]])
+    records = Premature(open_genesis(genesis, chain), [POLICY[0]])
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() if records.rounds >= 3 else 0, sleep=time.sleep)
     with patch("cybermesh.kafka.time", clock):
         found = next(follow_records(settings, records))
@@ -415,76 +389,21 @@ def records_just_before_their_commits_record_are_applied(_settings: dict, _folde
     inner.flush()
 
 
-def unreadable_record_waits_for_a_possible_upgrade(_settings: dict, _folder: Path) -> None:
-    case = _vector()
-    records = RecordVerifier(bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"]), [POLICY[0]])
-    records.is_live = True
-    records.push(POLICY, 0, b"\x80")
-    assert_equal((list(records.poll()), records.mark_pending()), ([], True))
-    records.expire_marked()
-    assert_equal([read.refusal.code for read in records.poll()], ["record.malformed"])
-
-
-def only_a_certified_upgrade_stops_the_consumer(_settings: dict, folder: Path) -> None:
-    """A record that claims a newer format stops nothing. After the upgrade, the rules stay and no record is refused."""
+def consumer_goes_on_after_an_upgrade(_settings: dict, _folder: Path) -> None:
+    """The events of the new version have a field 26. A commits record that claims another format stops nothing."""
     inner, broker = _mock_broker()
-    case = _vector("an upgrade to a newer version")
     settings = {"bootstrap.servers": broker, "log_level": 0}
-    genesis, chain = bytes.fromhex(case["genesis"]), bytes.fromhex(case["chain"])
-    kept = [(one, value) for one, _offset, value in read_saved(io.BytesIO(bytes.fromhex(case["bytes"])))]
-    # The third byte of a commits record is the format of its decision.
-    claim = kept[0][1][:2] + b"\x03" + kept[0][1][3:]
-    _publish(settings, [(COMMITS, claim), *kept[:4]])
-    records, rules = follow(settings, genesis, chain, [POLICY[0]]), follow_rules(settings, genesis, chain, [])
-    assert_equal([(read.status, read.number) for read in next(records)], [(NEXT, 1)])
-    before = next(rules)
-    _publish(settings, kept[4:])
-    deadline, later, code = time.monotonic() + TIMEOUT_S, [], None
-    try:
-        while time.monotonic() < deadline:
-            later += next(records)
-    except Refusal as refusal:
-        code = refusal.code
-    assert_equal((code, later), ("protocol.too_new", []))
-    with patch("cybermesh.rules.log") as log:
-        while not log.error.called and time.monotonic() < deadline:
-            assert_equal(next(rules), before)
-    assert_equal((len(before), log.error.called), (1, True))
+    chain, event = Chain(), b"\xaa\x01\x20" + sha256(b"") + b"\xd0\x01\x07"
+    chain.emit()
+    chain.change_epoch(chain.validators, 99)
+    chain.emit(event)
+    claim = decode_value(CommitsRecord, chain.published[0][1])
+    claim.decision.version = 2
+    _publish(settings, [(COMMITS, encode_value(claim)), *chain.published])
+
+    found = next(follow(settings, *chain.trust, [EVENTS[0]]))
+    assert_equal([(read.status, read.leaf.event) for read in found], [(NEXT, b"")] * 2 + [(NEXT, event)] * 2)
     inner.flush()
-
-    (folder / "upgraded.cbor").write_bytes(genesis)
-    (folder / "upgraded").write_bytes(bytes.fromhex(case["bytes"]))
-    with redirect_stdout(io.StringIO()) as printed:
-        files = [str(folder / name) for name in ("upgraded.cbor", "upgraded")]
-        exit_code = run_command(["verify-records", *files, "--genesis", case["chain"]])
-    assert_equal((exit_code, printed.getvalue().startswith("too new: protocol.too_new")), (7, True))
-
-
-def the_agent_denies(settings: dict, folder: Path) -> None:
-    """The unmodified example reads four rule records, of which the third lifts the second."""
-    case = _vector()
-    (folder / "genesis.cbor").write_bytes(bytes.fromhex(case["genesis"]))
-    endpoints = {"genesis": case["chain"], "nodes": [], "brokers": [settings["bootstrap.servers"]]}
-    (folder / "endpoints.json").write_text(json.dumps(endpoints))
-    command = ["env", f"CYBERMESH_HOME={folder}", sys.executable, KIT / "examples" / "agent.py", "acme", folder / "denied"]
-    with Process(folder / "agent.log", command) as agent:
-        agent.until("the agent's file", (folder / "denied").exists)
-    assert_equal((folder / "denied").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.4\n")
-
-
-def the_agent_blocks_a_quarantine(_settings: dict, folder: Path) -> None:
-    """Only an `allow` frees an address. An allow list beats a deny list, but no operator."""
-    common = {"scope": "acme", "priority": 500, "expires_at_ms": 2**62, "list": ""}
-    rows = (1, REQUESTED, DENY), (2, REQUESTED, QUARANTINE), (3, REQUESTED, ALLOW), (1, LIST, ALLOW), (4, LIST, ALLOW), (4, LIST, DENY)
-    rules = [
-        SimpleNamespace(origin=origin, action=action, subject=SimpleNamespace(kind="ip", value=f"203.0.113.{number}"), **common)
-        for number, origin, action in rows
-    ]
-    arguments = ["agent.py", "acme", str(folder / "blocked")]
-    with patch("cybermesh.rules.follow_rules", return_value=[rules]), patch("sys.argv", arguments):
-        with patch("signal.signal"), patch("logging.basicConfig"), patch("cybermesh.Home"):
-            runpy.run_path(str(KIT / "examples" / "agent.py"))
-    assert_equal((folder / "blocked").read_text(encoding="utf-8"), "203.0.113.1\n203.0.113.2\n")
 
 
 if __name__ == "__main__":

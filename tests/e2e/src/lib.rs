@@ -33,14 +33,15 @@ pub mod power;
 mod producers;
 mod programs;
 mod prometheus;
+mod replacements;
 mod runbook;
-mod saved;
 pub mod scenarios;
 mod small_disk;
 pub mod statements;
 mod stolen_key;
 mod successors;
 mod throttle;
+mod witnesses;
 
 pub use cluster::{Plan, TestCluster};
 pub use error::TestError;

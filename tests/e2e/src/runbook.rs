@@ -19,8 +19,8 @@ const GUIDE: &str = include_str!("../../../docs/operating/upgrades.md");
 const HOME: &str = "/var/lib/cybermesh/node";
 /// The script in a node's home that runs its installed program.
 const INSTALLED: &str = "installed";
-/// The newest protocol version of a debug build. Clients, agents and forwarders support it from the start.
-pub(crate) const NEWEST: u32 = 19;
+/// The newest protocol version of a debug build. The administrators' command line supports it from the start.
+pub(crate) const NEWEST: u32 = 3;
 
 /// A program that can be installed on a node.
 #[derive(Clone)]

@@ -56,6 +56,8 @@ pub(crate) enum Tag {
     Chromium,
     Prometheus,
     Softhsm,
+    /// The Go programs of `tests/e2e/witnesses`.
+    Witnesses,
 }
 
 /// Registers a scenario. The test prints its seed first, and the scenario's table after a pass.

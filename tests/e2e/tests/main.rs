@@ -19,8 +19,8 @@ use cybermesh_e2e::scenarios::{
     connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, forged_records, full,
     gateway_kills, go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes,
     leader_kills, long_outage, lying_bridge, migration, missing_acls, policies, quotas, record_gap, removal,
-    retention, retired_keys, rolling_upgrade, scrub, steady_load, stream_failover, stream_fanout, takeover,
-    throttled, tokens, topic_changes, wrong_password,
+    retention, retired_keys, rewritten_history, rolling_upgrade, scrub, steady_load, stream_failover,
+    stream_fanout, takeover, throttled, tokens, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError};
 use cybermesh_support::size;
@@ -28,7 +28,7 @@ use libtest_mimic::{Arguments, Trial};
 
 use crate::harness::Tag::{
     Chromium, Cluster, Debug, Detectors, Enforce, Go, Hosts, Isolated, Kafka, Long, Namespaces, Prometheus,
-    Release, Secure, Softhsm, Stock, Timed,
+    Release, Secure, Softhsm, Stock, Timed, Witnesses,
 };
 use crate::harness::scenario;
 
@@ -100,6 +100,9 @@ fn disks() -> Vec<Trial> {
         disk_fault("lost-payload", DiskFault::Payload),
         disk_fault("stale-backup", DiskFault::OldCopy),
         disk_fault("corrupt-state", DiskFault::Tampered),
+        scenario(&[Cluster, Witnesses], "rewritten-history", async |plan| {
+            rewritten_history::run(&plan).await
+        }),
         scenario(&[Cluster], "scrub", async |plan| Ok(tables::lines("mended", scrub::run(&plan, 50).await?))),
         scenario(&[Cluster, Namespaces], "full", async |plan| full::run(&plan, size(1, 3)).await),
         scenario(&[Cluster, Release, Timed], "join", async |plan| {
@@ -156,7 +159,7 @@ fn operation() -> Vec<Trial> {
 }
 
 fn upgrades() -> Vec<Trial> {
-    let mut trials = vec![scenario(&[Kafka, Debug, Timed], "rolling-upgrade", async |plan| {
+    let mut trials = vec![scenario(&[Kafka, Go, Debug, Timed], "rolling-upgrade", async |plan| {
         rolling_upgrade::run(&plan, slack()).await
     })];
     trials.push(scenario(&[Cluster, Debug], "all-halt", async |plan| all_halt::run(&plan).await));
@@ -197,8 +200,8 @@ fn bus() -> Vec<Trial> {
         }),
         scenario(&[Kafka], "drill", async |plan| drill::run(&plan, size(500, 10_000)).await),
         scenario(&[Kafka], "record-gap", async |plan| record_gap::run(&plan).await),
-        scenario(&[Kafka], "saved-records", async |plan| {
-            Ok(vec![("saved topics", retention::saved_records(&plan).await?)])
+        scenario(&[Kafka], "audit-records", async |plan| {
+            Ok(vec![("records", retention::audit_records(&plan).await?)])
         }),
         scenario(&[Kafka, Release, Timed, Long], "retention", async |plan| {
             retention::run(&plan, retention::Options { seconds: size(480, 600), rate: 200, max_gib: None })

@@ -40,7 +40,7 @@ fn simulator() -> Vec<Trial> {
 fn stores() -> Vec<Trial> {
     let crash = r#""$TOOLS/cybermesh-crash""#;
     // The only migration belongs to a protocol version for tests.
-    let newer = "CYBERMESH_TEST_PROTOCOL_MAX=18";
+    let newer = "CYBERMESH_TEST_PROTOCOL_MAX=2";
     let on_small_disk = r#"unshare -Urm sh -c 'mount -t tmpfs -o size=32m disk /mnt && exec "$@" /mnt' -"#;
     vec![
         suite(&[Stores], "kills", format!("{crash} kills {} $SEED", size(12, 60))),

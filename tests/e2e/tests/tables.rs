@@ -32,7 +32,6 @@ pub(super) fn kafka(report: &kafka::Report) -> Table {
         ("applied, rejected", format!("{}, {}; each once", report.applied, report.rejected)),
         ("dead letters", report.dead_letters.to_string()),
         ("records", format!("{}, proven and without a gap; {} repeats", report.records, report.repeated)),
-        ("checked offline", format!("{}, in Rust and Python; all 3 forgeries detected", report.saved)),
         ("kills of each node", format!("{:?}; once simultaneously", report.kills)),
         ("victims", format!("{:?}", report.victims)),
         ("under load", format!("{} s", report.seconds)),

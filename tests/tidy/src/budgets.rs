@@ -22,6 +22,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("mempool", 3_247),
     ("node", 15_653),
     ("node/agent", 4_118),
+    ("node/auditor", 1_380),
     ("node/client", 3_842),
     ("node/engine", 4_021),
     ("node/join", 411),

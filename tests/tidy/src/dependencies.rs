@@ -56,6 +56,17 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-client",
         ],
     ),
+    (
+        "cybermesh-auditor",
+        &[
+            "cybermesh-proto",
+            "cybermesh-verify",
+            "cybermesh-keys",
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+        ],
+    ),
     // The Kafka client serves only clients of the nodes.
     (
         "cybermesh-ingest",
@@ -156,6 +167,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "cybermesh-service",
             "cybermesh-client",
             "cybermesh-agent",
+            "cybermesh-auditor",
             "cybermesh-gateway",
             "cybermesh-server",
             "cybermesh-net",

@@ -5,7 +5,7 @@ use std::fs;
 use crate::lexer::lex;
 use crate::tree::{assert_no_findings, files, root};
 
-/// Pairs of a `proto` type and the text that precedes its table or tuple in `docs/reference/wire.md`.
+/// Pairs of a `proto` type and the text that precedes its table or tuple in [`format_pages`].
 const LAYOUTS: &[(&str, &str)] = &[
     ("AdministratorSet", "| administrators |"),
     ("RecoveryRequest", "**recovery request**"),
@@ -23,6 +23,9 @@ const LAYOUTS: &[(&str, &str)] = &[
     ("DecisionCertificate", "**decision certificate**"),
     ("EpochMemory", "**epoch memory**"),
     ("Genesis", "**genesis**"),
+    ("GenesisHead", "**genesis head**"),
+    ("EpochEnd", "**end**"),
+    ("EntryProof", "**entry proof**"),
     ("FirstPrincipal", "First principal:"),
     ("Grant", "Grant:"),
     ("NodeLog", "| node log |"),
@@ -32,7 +35,7 @@ const LAYOUTS: &[(&str, &str)] = &[
     ("Isolation", "| validator quarantined |"),
     ("AnalystVerdict", "| 6 | verdict |"),
     ("Limits", "| limits |"),
-    ("Outbox", "| outbox |"),
+    ("Outbox", "**outbox**"),
     ("OwnStatements", "**own statements**"),
     ("SeqRange", "| gap, gap closed |"),
     ("Proposal", "**proposal**"),
@@ -57,6 +60,10 @@ const LAYOUTS: &[(&str, &str)] = &[
 
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap()
+}
+
+fn format_pages() -> String {
+    ["docs/reference/verification.md", "docs/reference/wire.md"].map(read).concat()
 }
 
 fn sources() -> String {
@@ -95,7 +102,7 @@ fn documented_fields(text: &str) -> usize {
 
 #[test]
 fn the_wire_page_gives_each_message_as_many_fields_as_its_type() {
-    let (page, sources) = (read("docs/reference/wire.md"), sources());
+    let (page, sources) = (format_pages(), sources());
     let mut findings = Vec::new();
     for (name, words) in LAYOUTS {
         let fields =
@@ -105,20 +112,19 @@ fn the_wire_page_gives_each_message_as_many_fields_as_its_type() {
             findings.push(format!("{name} has {fields} fields, the text behind {words} has {documented}"));
         }
     }
-    assert_no_findings(&findings, "Describe every field in docs/reference/wire.md.");
+    assert_no_findings(&findings, "Describe every field in docs/reference/wire.md or verification.md.");
 }
 
 #[test]
 fn the_wire_page_names_every_domain_and_message() {
-    let (page, sources, domains) =
-        (read("docs/reference/wire.md").to_lowercase(), sources(), read("proto/src/domain.rs"));
+    let (page, sources, domains) = (format_pages().to_lowercase(), sources(), read("proto/src/domain.rs"));
     let domains =
         between(&domains, "= \"cybermesh/", "\"").into_iter().map(|name| format!("| `cybermesh/{name}` |"));
     let names = between(&sources, "const NAME: &'static str = \"", "\"");
     // The page defines a statement together with the message that signs it.
     let messages = names.iter().map(|name| format!("**{}**", name.trim_end_matches(" statement")));
     let missing: Vec<_> = domains.chain(messages).filter(|words| !page.contains(words)).collect();
-    assert_no_findings(&missing, "Define it in docs/reference/wire.md.");
+    assert_no_findings(&missing, "Define it in docs/reference/wire.md or verification.md.");
 }
 
 #[test]
@@ -144,6 +150,36 @@ fn the_readme_has_at_most_700_words() {
     // Commands and the bars of tables count too, as they do for `wc -w`.
     let words = read("README.md").split_whitespace().count();
     assert!(words <= 700, "README.md has {words} words. Move the details to a guide.");
+}
+
+#[test]
+fn the_verification_page_has_at_most_2500_words() {
+    let words = read("docs/reference/verification.md").split_whitespace().count();
+    assert!(words <= 2500, "verification.md has {words} words. Move what no verifier needs to wire.md.");
+}
+
+#[test]
+fn the_verification_page_numbers_every_field_of_events_and_records() {
+    let page = read("docs/reference/verification.md");
+    let schemas = ["event/v1/event", "control/v1/record", "control/v1/commit"]
+        .map(|name| read(&format!("proto/cybermesh/{name}.proto")))
+        .concat();
+    let mut missing = Vec::new();
+    for message in between(&schemas, "\nmessage ", "\n}") {
+        let (name, body) = message.split_once(' ').unwrap();
+        if ["Bundle", "NewEpoch"].contains(&name) {
+            continue;
+        }
+        let documented = between(&page, &format!("\n{name} {{"), "}\n")[0];
+        for (declaration, number) in body.lines().filter_map(|line| line.strip_suffix(';')?.split_once(" = "))
+        {
+            let field = format!("{number}:{} ", declaration.rsplit(' ').next().unwrap());
+            if !documented.contains(&field) {
+                missing.push(format!("{name} {field}"));
+            }
+        }
+    }
+    assert_no_findings(&missing, "Add it to docs/reference/verification.md.");
 }
 
 #[test]

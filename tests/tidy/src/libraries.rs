@@ -25,7 +25,14 @@ const RESTRICTIONS: &[Restriction] = &[
     Restriction { library: "libp2p*", crates: &["cybermesh-net"], tests_too: false },
     Restriction {
         library: "tonic*",
-        crates: &["cybermesh-api", "cybermesh-service", "cybermesh-client", "cybermesh-server", "cybermesh"],
+        crates: &[
+            "cybermesh-api",
+            "cybermesh-service",
+            "cybermesh-client",
+            "cybermesh-auditor",
+            "cybermesh-server",
+            "cybermesh",
+        ],
         tests_too: false,
     },
     Restriction {
@@ -34,6 +41,7 @@ const RESTRICTIONS: &[Restriction] = &[
             "cybermesh-service",
             "cybermesh-client",
             "cybermesh-agent",
+            "cybermesh-auditor",
             "cybermesh-bridge",
             "cybermesh-gateway",
             "cybermesh-forward",

@@ -5,10 +5,10 @@ implementations. The only trust anchor is a genesis hash. Every refusal has a st
 
 The names in `__all__` are the public, typed interface. The modules below them are only partly typed:
 
-- `cbor`, `protobuf` and `schema` implement the encodings, and `wire_types` lists the messages.
+- `cbor`, `protobuf` and `schema` implement the encodings.
 - `hashes`, `ed25519`, `mldsa`, `keys`, `key_file` and `encryption` implement the cryptography.
-- `bundle`, `events`, `certificates`, `genesis`, `access`, `agents`, `receipt` and `records` verify messages.
-- `home`, `kafka`, `nodes`, `readers`, `rules`, `streams` and `tokens` connect to a cluster.
+- `bundle`, `events`, `certificates`, `genesis`, `receipt`, `outbox`, `records` and `state` verify messages.
+- `home`, `kafka`, `nodes`, `readers`, `streams` and `tokens` connect to a cluster.
 """
 
 from pkgutil import extend_path
@@ -22,7 +22,7 @@ from .keyring import KeySet
 from .readers import Reader
 from .receipt import VerifiedReceipt, verify_receipt
 from .records import GAP, NEXT, REFUSED, Leaf, RecordResult
-from .refusal import TOO_NEW, Refusal
+from .refusal import Refusal
 from .seqs import Seqs
 from .streams import follow_stream
 
@@ -33,7 +33,6 @@ __all__ = [
     "GAP",
     "NEXT",
     "REFUSED",
-    "TOO_NEW",
     "EpochMemory",
     "Home",
     "KeySet",

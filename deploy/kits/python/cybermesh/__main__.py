@@ -1,28 +1,25 @@
-"""The command line. Each command prints one line for each problem found, then one line with the result.
+"""The command line. Each command prints its result in one line.
 
-The exit code is 0 on success, 1 for an input or output error, 2 for wrong usage, 6 if verification fails, and 7 if
-the input is too new for the kit. A failed verification prints the code of the refusal.
+The exit code is 0 on success, 1 for an input or output error, 2 for wrong usage, and 6 if verification fails. A failed
+verification prints the code of the refusal.
 """
 
 import argparse
 import os
 import sys
-from contextlib import ExitStack
-from pathlib import Path
 
 from .bundle import Bundle, sign_bundle
 from .epochs import EpochMemory, read_memory
-from .events import SignedEvent
 from .event_json import event_from_json
+from .events import SignedEvent
 from .hashes import from_hex
 from .key_file import open_key_file, read_passphrase, read_public_file
-from .limits import BUNDLE_BYTES_MAX, GENESIS_BYTES_MAX, RECEIPT_BYTES_MAX
+from .limits import BUNDLE_BYTES_MAX, RECEIPT_BYTES_MAX
 from .readers import Reader
 from .receipt import VerifiedReceipt, verify_receipt
-from .refusal import TOO_NEW, Refusal, check_not_too_new
-from .saved import check_segments
+from .refusal import Refusal
 
-OK, ERROR, NOT_VERIFIED, NEEDS_UPGRADE = 0, 1, 6, 7
+OK, ERROR, NOT_VERIFIED = 0, 1, 6
 
 
 def main(arguments=None) -> int:
@@ -52,7 +49,7 @@ def _parser() -> argparse.ArgumentParser:
         "--producer", metavar="PUB.json", help="public keys of the producer, to verify its signatures too"
     )
     one.add_argument(
-        "--accept-retired-keys", action="store_true", help="accept a certificate of an ended epoch"
+        "--accept-retired-keys", action="store_true", help="accept a certificate by replaced validators"
     )
     one.set_defaults(run=_verify_receipt)
     one = commands.add_parser("sign-event", help="sign an event with a private key file")
@@ -68,60 +65,12 @@ def _parser() -> argparse.ArgumentParser:
     one.add_argument("file", metavar="FILE")
     one.add_argument("--key", required=True, metavar="PUB.json", help="public keys of the producer")
     one.set_defaults(run=_verify_event)
-    one = commands.add_parser("verify-records", help="check saved records of control.* topics")
-    one.add_argument("genesis_file", metavar="GENESIS")
-    one.add_argument("files", nargs="+", type=Path, metavar="FILE", help="a file, or a folder of `records save`")
-    one.add_argument(
-        "--genesis", required=True, type=_hash, metavar="HASH", help="the genesis hash you trust"
-    )
-    one.add_argument("--topic", action="append", default=[], help="require only this topic to be complete")
-    one.add_argument("--part", action="store_true", help="partitions may begin and end anywhere")
-    one.add_argument("--accept-unchecked", action="store_true", help="exit with 0 although proofs have expired")
-    one.add_argument("--accept-retired-keys", action="store_true", help="accept certificates of ended epochs")
-    one.set_defaults(run=_verify_records)
     return parser
 
 
-def _segments(paths):
-    """Yields each file of the folders alone, and then all other files together."""
-    groups = [[file] for path in paths if path.is_dir() for file in sorted(path.glob("*.records"))]
-    for group in [*groups, [path for path in paths if not path.is_dir()]]:
-        with ExitStack() as files:
-            yield [files.enter_context(open(path, "rb")) for path in group]
-
-
 def _refused(refusal: Refusal) -> int:
-    verdict, code = ("too new", NEEDS_UPGRADE) if refusal.code == TOO_NEW else ("not verified", NOT_VERIFIED)
-    print(f"{verdict}: {refusal}")
-    return code
-
-
-def _verify_records(options) -> int:
-    genesis = _read(options.genesis_file, GENESIS_BYTES_MAX)
-    try:
-        report = check_segments(genesis, options.genesis, _segments(options.files), options.topic, options.part)
-        if report.findings:
-            check_not_too_new(report.protocol)
-            if all(one.refusal.code == TOO_NEW for one in report.findings):
-                raise report.findings[0].refusal
-    except Refusal as refusal:
-        return _refused(refusal)
-    for one in report.findings:
-        where = "missing" if one.offset is None else f"offset {one.offset}"
-        record = "" if one.number is None else f", record {one.number}"
-        print(f"{one.partition_id[0]}/{one.partition_id[1]}, {where}{record}: {one.refusal}")
-    for (topic, partition), count in report.unchecked.items():
-        print(f"{topic}/{partition}: its first {count} records are older than every commits record, not checked")
-    if report.repeated:
-        print(f"{report.repeated} records are repeats, which a takeover by another bridge can cause")
-    doubts = ["partly checked"] if report.unchecked else []
-    if report.retired is not None:
-        doubts.append(f"rests on retired keys of epoch {report.retired}")
-    status = "; ".join(doubts) or "verified"
-    status = f"not verified: {len(report.findings)} findings" if report.findings else status
-    print(f"{status}; {report.records} valid records up to height {report.height}")
-    valid = not report.findings and (report.retired is None or options.accept_retired_keys)
-    return OK if valid and (not report.unchecked or options.accept_unchecked) else NOT_VERIFIED
+    print(f"not verified: {refusal}")
+    return NOT_VERIFIED
 
 
 def _verify_receipt(options) -> int:
@@ -140,7 +89,8 @@ def _verify_receipt(options) -> int:
 
 def _describe(verified: VerifiedReceipt) -> str:
     status = verified.assurance() + (f" of epoch {verified.certified_epoch}" if verified.retired else "")
-    what = f"{verified.kind} {verified.item.hex()} ended as {verified.outcome}"
+    item = f"event {verified.item.hex()}" if verified.item else verified.kind
+    what = f"{item} ended as {verified.outcome}"
     where = (
         f"at height {verified.height}, position {verified.index}, time_us {verified.time_us}, epoch {verified.epoch}"
     )
@@ -177,7 +127,7 @@ def _verify_event(options) -> int:
     for signed in events:
         hops = len(signed.event.custody)
         custody = f"; {hops} custody hops not checked" if hops else ""
-        print(f"verified: event {signed.id().hex()} by {key_list.kid().hex()}{custody}")
+        print(f"verified: event {signed.event.id.hex()} by {key_list.kid().hex()}{custody}")
     return OK
 
 

@@ -1,8 +1,8 @@
 """The values of `control.commits.v1` and `control.epochs.v1`: readable fields beside their proof."""
 
 from .consensus import EpochChange
-from .messages import decode_strict
 from .limits import KIB
+from .messages import decode_strict
 from .protobuf import BYTES, MESSAGE, STRING, UINT32, UINT64, Field, Message, encode
 from .refusal import ensure
 from .schema import decode_canonical

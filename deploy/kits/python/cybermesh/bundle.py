@@ -1,20 +1,18 @@
 """Decodes and signs bundles. A bundle is 1 to 256 consecutive events of one stream under one signature.
 
 `Bundle.decode` checks in this order: the wrapper's size and encoding, the numbers of signatures, events and nonces,
-each event and its place in the sequence, the signature list and the signer. `bundle.seal.verify` then checks the
-signatures.
+and each event with its place in the sequence. `bundle.seal.verify` then checks the signatures.
 """
 
 import os
 
 from . import hashes, trees
-from .events import Seal, SignedEvent, chunks, decode_event, decode_wrapper, event_id, statement
 from .event_rules import UNNUMBERED
+from .events import Seal, SignedEvent, chunks, decode_event, decode_wrapper, event_id, statement
 from .limits import BUNDLE_BYTES_MAX, BUNDLE_EVENTS_MAX, NONCE_BYTES
-from .messages import BUNDLE, EVENT, SIGNED_EVENT
+from .messages import BUNDLE, EVENT, SIGNATURE
 from .protobuf import encode
 from .refusal import Refusal, ensure
-from .signatures import signature_list
 
 
 class Bundle:
@@ -25,7 +23,7 @@ class Bundle:
 
     @classmethod
     def decode(cls, data: bytes):
-        """Runs all checks that need no key. If one event is at fault, the refusal names it."""
+        """Checks all but the signatures. If one event is at fault, the refusal names it."""
         bundle = decode_wrapper(BUNDLE, data, BUNDLE_BYTES_MAX)
         count, events = len(bundle.events), []
         ensure(1 <= count <= BUNDLE_EVENTS_MAX, "event.bundle", f"a bundle of {count} events")
@@ -38,35 +36,26 @@ class Bundle:
             except Refusal as refusal:
                 raise Refusal(refusal.code, f"event {index + 1} of {count}: {refusal.note}", index) from None
         nonces = chunks(bundle.nonces, NONCE_BYTES)
-        seal = Seal(count, trees.root(_leaves(events, nonces)), events[0].producer, bundle.signatures)
+        seal = Seal(count, _root(bundle.events, nonces), events[0].producer, bundle.signatures)
         return cls([SignedEvent(event, nonce, seal) for event, nonce in zip(events, nonces)])
 
     def id(self) -> bytes:
         """Returns the identity of the bundle as an item. A bundle of one has the id of its event."""
-        return self.events[0].id() if len(self.events) == 1 else hashes.tagged(hashes.BUNDLE_ID, self.seal.root)
-
-    def signed_events(self) -> list[bytes]:
-        """Encodes each event with its path and the signatures, as a receipt carries it."""
-        leaves = [signed.id() + signed.nonce for signed in self.events]
-        encoded = []
-        for index, signed in enumerate(self.events):
-            proof = {"index": index, "others": len(leaves) - 1, "path": b"".join(trees.path_of(leaves, index))}
-            own = {"event": encode(EVENT, signed.event), "nonce": signed.nonce}
-            encoded.append(encode(SIGNED_EVENT, SIGNED_EVENT.new(signatures=self.seal.signatures, **own, **proof)))
-        return encoded
+        return self.events[0].event.id if len(self.events) == 1 else hashes.tagged(hashes.BUNDLE_ID, self.seal.root)
 
 
 def sign_bundle(events: list, keys) -> bytes:
     """Signs events with random nonces and every key of their producer. Only `Bundle.decode` checks the events."""
     nonces = [os.urandom(NONCE_BYTES) for _ in events]
-    message = hashes.pae(hashes.BUNDLE, statement(len(events), trees.root(_leaves(events, nonces))))
-    signatures = signature_list(keys.key_list.kid(), keys.sign(message))
     encoded = [encode(EVENT, event) for event in events]
+    message = hashes.pae(hashes.BUNDLE, statement(len(events), _root(encoded, nonces)))
+    kid = keys.key_list.kid()
+    signatures = [SIGNATURE.new(kid=kid, alg=algorithm, sig=signature) for algorithm, signature in keys.sign(message)]
     return encode(BUNDLE, BUNDLE.new(events=encoded, signatures=signatures, nonces=b"".join(nonces)))
 
 
-def _leaves(events, nonces) -> list:
-    return [event_id(event) + nonce for event, nonce in zip(events, nonces)]
+def _root(events: list[bytes], nonces) -> bytes:
+    return trees.root(event_id(event) + nonce for event, nonce in zip(events, nonces))
 
 
 def _check_sequence(previous, event) -> None:

@@ -3,9 +3,8 @@
 - `is_valid_zip215` is the rule for producers. The scalar s is below the group order. A and R may be any encoding of
   a curve point, including y above the prime and a negative x = 0. The equation is cofactored, [8][s]B = [8]R +
   [8][k]A, so single and batch verification agree.
-- `is_valid_strict` is the rule for all other signers. The scalar s is below the group order, A and R are not of
+- `is_valid_strict` is the rule for validators. The scalar s is below the group order, A and R are not of
   small order, and R's bytes equal the encoding of [s]B - [k]A. Such signatures are not malleable.
-- `key_is_valid` is the rule for registration. The key is the canonical encoding of a point of prime order.
 
 Both signature rules compute k from R and A as received. Points are (X, Y, Z, T) with x = X/Z, y = Y/Z and T = XY/Z,
 on -x^2 + y^2 = 1 + d x^2 y^2 over 2^255 - 19.
@@ -34,27 +33,19 @@ def is_valid_zip215(key: bytes, message: bytes, signature: bytes) -> bool:
 
 
 def is_valid_strict(key: bytes, message: bytes, signature: bytes) -> bool:
-    """Returns whether the signature of a validator, administrator, operator or custodian is valid."""
+    """Returns whether the signature of a validator is valid."""
     read = _read(key, message, signature)
     if read is None:
         return False
     a, r, _, _ = read
     if _is_neutral(_times_cofactor(a)) or _is_neutral(_times_cofactor(r)):
         return False
-    # The library checks the same equation much faster, and each saved height has a quorum of signatures.
+    # The library checks the same equation much faster, and each height has a quorum of signatures.
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
     except InvalidSignature:
         return False
     return True
-
-
-def key_is_valid(key: bytes) -> bool:
-    """Returns whether a key may be registered: canonical, on the curve, not of small order, without torsion."""
-    point = _decode(key)
-    if point is None or _encode(point) != key or _is_neutral(_times_cofactor(point)):
-        return False
-    return _is_neutral(_multiply(ORDER, point))
 
 
 def _read(key: bytes, message: bytes, signature: bytes):
@@ -88,13 +79,6 @@ def _decode(data: bytes):
     return (x, y, 1, x * y % P)
 
 
-def _encode(point) -> bytes:
-    x, y, z, _ = point
-    inverse = pow(z, -1, P)
-    x, y = x * inverse % P, y * inverse % P
-    return (y | (x & 1) << 255).to_bytes(32, "little")
-
-
 def _add(one, other):
     # The addition formula is complete, so it also handles equal, opposite and small-order points.
     (x1, y1, z1, t1), (x2, y2, z2, t2) = one, other
@@ -124,10 +108,6 @@ def _is_neutral(point) -> bool:
 
 def _times_cofactor(point):
     return _double(_double(_double(point)))
-
-
-def _multiply(scalar: int, point):
-    return _combine(0, scalar, point)
 
 
 BASE = _decode((4 * pow(5, -1, P) % P).to_bytes(32, "little"))

@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric import mlkem, x25519
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from .events import chunks, decode_event
 from .event_rules import ENCAPSULATION_BYTES
+from .events import chunks, read_event
 from .hashes import PAYLOAD, sha256
 from .key_file import BEGIN, END, FORMAT, open_block, read_private
 from .messages import ENCRYPTION
@@ -59,7 +59,7 @@ class ReaderKeys:
 
         A payload about a person also needs the 32 bytes of that person's secret. A clear payload is returned as it is.
         """
-        decoded = decode_event(event)
+        decoded = read_event(event)
         encryption, info = decoded.encryption, _info(decoded)
         if encryption is None:
             return decoded.payload

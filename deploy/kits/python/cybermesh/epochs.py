@@ -5,18 +5,17 @@ stored chain is refused as `receipt.epoch_change_fork`. An epoch that is known t
 receipt omits its epoch change.
 """
 
-from .certificates import Committee, follow
+from .certificates import Committee
 from .consensus import Decision
-from .genesis import Genesis
 from .limits import EPOCH_CHANGES_MAX, KIB
-from .refusal import Refusal, check_not_too_new, ensure
+from .refusal import Refusal, ensure
 from .schema import HASH, NUMBER, U16, ListOf, Record, ascending, decode_canonical
 
 
 class EpochEnd(Record):
-    """The end of an epoch: its last decision, which names the next validators, and the log sizes at that point."""
+    """The end of an epoch: its last decision, and the hash of the next validators."""
 
-    FIELDS = {"height": NUMBER, "decision": HASH, "audit_log_size": NUMBER}
+    FIELDS = {"height": NUMBER, "decision": HASH, "next_validators": HASH}
 
     @classmethod
     def of(cls, decision: Decision):
@@ -24,14 +23,14 @@ class EpochEnd(Record):
         return cls(
             height=decision.height,
             decision=decision.hash(),
-            audit_log_size=decision.audit_log.size,
+            next_validators=decision.next_validator_set_hash,
         )
 
 
 class EpochMemory(Record):
     """The verifier's persistent state: the ends of epochs 0, 1, … of one chain."""
 
-    NAME, BYTES_MAX, VERSION = "epoch memory", 64 * KIB, 1
+    NAME, BYTES_MAX, VERSION = "epoch memory", 80 * KIB, 1
     FIELDS = {"version": U16, "chain": HASH, "ends": ListOf(EpochEnd, EPOCH_CHANGES_MAX)}
 
     def check_shape(self) -> None:
@@ -56,14 +55,14 @@ class KnownEpochs:
     the memory is refused before any signature is verified.
     """
 
-    def __init__(self, genesis: Genesis, epoch_changes, memory: EpochMemory | None):
+    def __init__(self, first: Committee, epoch_changes, memory: EpochMemory | None):
         presented = [EpochEnd.of(epoch_change.decision) for epoch_change in epoch_changes]
         stored = memory.ends if memory else []
         same = all(one.encoded() == other.encoded() for one, other in zip(presented, stored))
         ensure(same, "receipt.epoch_change_fork", "an epoch change conflicts with the known end of its epoch")
-        self.committees = [genesis.committee()]
+        self.committees = [first]
         for epoch_change in epoch_changes:
-            self.committees.append(follow(epoch_change, self.committees[-1]))
+            self.committees.append(self.committees[-1].follow(epoch_change))
         self.ends = list(max(presented, stored, key=len))
 
     def extend(self, epoch_change) -> None:
@@ -71,7 +70,7 @@ class KnownEpochs:
         end, epoch = EpochEnd.of(epoch_change.decision), len(self.committees) - 1
         same = epoch >= len(self.ends) or self.ends[epoch].encoded() == end.encoded()
         ensure(same, "receipt.epoch_change_fork", "an epoch change conflicts with the known end of its epoch")
-        self.committees.append(follow(epoch_change, self.committees[-1]))
+        self.committees.append(self.committees[-1].follow(epoch_change))
         if len(self.ends) == epoch:
             self.ends.append(end)
 
@@ -80,10 +79,6 @@ class KnownEpochs:
         known = epoch < len(self.committees)
         ensure(known, "receipt.epoch_unknown", f"no epoch change leads to epoch {epoch}")
         return self.committees[epoch]
-
-    def check_not_too_new(self) -> None:
-        """Refuses to go on if the epoch changes prove that the chain has activated a newer protocol version."""
-        check_not_too_new(self.committees[-1].protocol)
 
     def check_within(self, decision: Decision) -> None:
         """Refuses a decision outside the heights of its epoch, or one that contradicts the epoch's end."""
@@ -110,6 +105,10 @@ class KnownEpochs:
     def has_ended(self, epoch: int) -> bool:
         """Returns whether an epoch is known to have ended."""
         return epoch < len(self.ends)
+
+    def rests_on_retired_keys(self, certified: Decision) -> bool:
+        """Returns whether the validators of a certified decision are known to be replaced. An upgrade retires no keys."""
+        return bool(self.ends) and self.ends[-1].next_validators != certified.validator_set_hash
 
     def memory(self, chain: bytes) -> EpochMemory:
         """Returns the state to store for the next verification."""

@@ -14,7 +14,7 @@ import time
 
 from . import hashes
 from .messages import EVENT
-from .protobuf import BOOL, BYTES, ENUM, MESSAGE, STRING
+from .protobuf import BYTES, ENUM, MESSAGE, STRING
 
 ENUMS = {
     "tlp": ("TLP_UNSPECIFIED", "TLP_CLEAR", "TLP_GREEN", "TLP_AMBER", "TLP_AMBER_STRICT", "TLP_RED"),
@@ -85,8 +85,6 @@ def _value(field, value, path: str):
         return _typed(value, str, path)
     if field.kind == BYTES:
         return hashes.from_hex(_typed(value, str, path))
-    if field.kind == BOOL:
-        return _typed(value, bool, path)
     if field.kind == ENUM and isinstance(value, str):
         return ENUMS[field.name].index(value)
     low, high = RANGES[field.kind]

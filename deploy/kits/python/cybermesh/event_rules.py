@@ -1,16 +1,15 @@
-"""Stateless validation of event fields and event types.
+"""The rules by which a node admits an event. A producer applies them to its own events, and no proof depends on them.
 
 An invalid event is refused as `event.field`, and the note names the first invalid field.
 """
 
 import re
 
-from .access import is_short_name
+from .keys import SIGNATURE_BYTES
 from .limits import CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, LABELS_BYTES_MAX, LABELS_MAX, NUMBER_MAX, SIGNATURES_MAX
 from .messages import name_is_valid, text_is_clean, value_is_valid
-from .refusal import Refusal, ensure
+from .refusal import as_code, check_rules, ensure
 from .schema import ascending
-from .signatures import halves
 
 # The largest integer that JavaScript and JSON represent exactly.
 TIME_MS_MAX = 2**53 - 1
@@ -19,12 +18,13 @@ MEDIA_TYPE_MAX = 128
 TRACEPARENT_BYTES = 55
 ENCAPSULATION_BYTES = 1120
 TLP = range(6)
-# The two types of the events of agents.
+SIGNATURE_LIST = "authn.deny.signature_list"
+# The types of the events of agents and sources.
 UNNUMBERED = ENROL, ENFORCED, REPORT = "Agent.Enrol.v1", "Agent.Enforced.v1", "Source.Report.v1"
 
 # The patterns use `\Z` because `$` allows a trailing newline, and `[0-9]` because `\d` matches non-ASCII digits.
 EVENT_TYPE = re.compile(r"[A-Z][A-Za-z0-9]*\.[A-Z][A-Za-z0-9]*\.v[1-9][0-9]{0,4}\Z")
-ENTITY_PATTERN = re.compile(r"[A-Z][A-Za-z0-9]*\.\*\Z")
+SHORT_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}\Z")
 KIND = re.compile(r"[a-z0-9_]{1,32}\Z")
 LABEL_NAME = re.compile(r"[a-z][a-z0-9_]{0,63}\Z")
 PSEUDONYM = re.compile(r"p-[0-9a-f]{24}\Z")
@@ -35,11 +35,9 @@ def is_event_type(text: str) -> bool:
     return len(text) <= EVENT_TEXT_MAX and EVENT_TYPE.match(text) is not None
 
 
-def is_type_pattern(text: str) -> bool:
-    """Returns whether a text is an event type, `Entity.*`, or `*`."""
-    if text == "*" or is_event_type(text):
-        return True
-    return len(text) <= EVENT_TEXT_MAX and ENTITY_PATTERN.match(text) is not None
+def is_short_name(text: str) -> bool:
+    """Returns whether a text can name a reader."""
+    return SHORT_NAME.match(text) is not None
 
 
 def kind_is_valid(text: str) -> bool:
@@ -49,8 +47,21 @@ def kind_is_valid(text: str) -> bool:
 
 def check_fields(event) -> None:
     """Checks every field, in the same order as a node."""
-    for name, valid in _rules(event):
-        ensure(valid, "event.field", name)
+    check_rules("event.field", _rules(event))
+
+
+def check_signature_list(signatures, signer: bytes) -> None:
+    """Checks the algorithms, lengths, order and key id of one signer's signatures, without verifying them."""
+    check_rules(SIGNATURE_LIST, _signature_rules(signatures))
+    ensure(all(half.kid == signer for half in signatures), "authn.deny.other_key", "a signature names another key")
+
+
+def _signature_rules(signatures):
+    yield "the number of signatures", 1 <= len(signatures) <= SIGNATURES_MAX
+    for half in signatures:
+        yield "the length of a key id", len(half.kid) == 32
+        yield "the algorithm or length of a signature", len(half.sig) == SIGNATURE_BYTES.get(half.alg)
+    yield "the order of the signatures", ascending((half.kid, half.alg) for half in signatures)
 
 
 def _rules(event):
@@ -109,14 +120,6 @@ def _encryption_rules(encryption):
 
 
 def _hop_rules(hop):
-    yield "custody.kid", len(hop.kid) == 32
     yield "custody.at_ms", hop.at_ms <= TIME_MS_MAX
     yield "custody.note", text_is_clean(hop.note, 0, EVENT_TEXT_MAX)
-    yield "custody.signatures", _are_of_holder(hop)
-
-
-def _are_of_holder(hop) -> bool:
-    try:
-        return all(half.kid == hop.kid for half in halves(hop.signatures, SIGNATURES_MAX))
-    except Refusal:
-        return False
+    as_code("event.field", check_signature_list, hop.signatures, hop.kid)

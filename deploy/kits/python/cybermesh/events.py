@@ -1,27 +1,30 @@
-"""Decodes and verifies single events. `bundle` has the form in which producers send them.
+"""Reads and verifies single events. `bundle` has the form in which producers send them.
 
-`SignedEvent.decode` checks in this order: the wrapper's size and encoding, the number of signatures, the count and
-the nonce, the event, the path, the signature list and the signer. These checks precede all signature verification.
+`read` is for an event that a chain has decided, perhaps by later rules. It checks only framing and hashes, so a text
+may contain any character. `decode` also applies the rules of admission. Both keep the fields of later versions.
 
-`verify` checks the signatures that the registry requires, using ZIP-215 for Ed25519. `check_custody` verifies each
-hop of the chain of custody by the strict rule.
+`Seal.verify` checks the signatures that the registry requires, using ZIP-215 for Ed25519.
 """
 
-from copy import copy
 
-from . import cbor, ed25519, hashes, mldsa, trees
-from .event_rules import check_fields
+from . import ed25519, hashes, mldsa, trees
+from .event_rules import SIGNATURE_LIST, check_fields, check_signature_list
 from .keys import ED25519, NAMES, KeyList
-from .limits import BUNDLE_EVENTS_MAX, EVENT_BYTES_MAX, NONCE_BYTES, SIGNATURES_MAX, SIGNED_EVENT_OVERHEAD_MAX
-from .messages import BUNDLE, CUSTODY_HOP, EVENT, SIGNED_EVENT, decode_strict
-from .protobuf import encode
-from .refusal import Refusal, ensure
-from .signatures import LIST, check_by_keys, halves
+from .limits import BUNDLE_EVENTS_MAX, EVENT_BYTES_MAX, ITEM_BYTES_MAX, NONCE_BYTES, SIGNATURES_MAX, SIGNED_EVENT_OVERHEAD_MAX
+from .messages import BUNDLE, EVENT, SIGNED_EVENT, decode_strict
+from .protobuf import DecodeError, Message, encode, read, split
+from .refusal import Refusal, as_code, ensure
 
 # The signatures that a registry entry requires. Any additional signature must also be valid.
 ALL_KEYS, ED25519_ALONE = 1, 2
 
 CODES = ("event.too_large", "event.malformed")
+SIGNATURES_FIELD = 2
+# The limit for a decided event leaves room for later algorithms.
+SIGNATURES_READ_MAX = 16
+PRODUCER_FIELD, PAYLOAD_FIELD, HASH_FIELD = 5, 20, 21
+# A proof reads no other field.
+EVENT_IN_PROOF = Message("Event", *(EVENT.fields[number] for number in (PRODUCER_FIELD, PAYLOAD_FIELD, HASH_FIELD)))
 
 
 class Seal:
@@ -29,29 +32,27 @@ class Seal:
 
     def __init__(self, count: int, root: bytes, producer: bytes, signatures):
         self.count, self.root, self.producer, self.signatures = count, root, producer, signatures
-        self.halves = halves(signatures, SIGNATURES_MAX)
-        by_producer = all(half.kid == producer for half in self.halves)
-        ensure(by_producer, "authn.deny.other_key", "signed by another key than its producer")
 
     def hash(self) -> bytes:
-        """Returns the hash that stands for the bundle in a batch, and for its signatures in a transaction leaf."""
+        """Returns the hash that stands for the signatures in a transaction leaf."""
         signatures = encode(BUNDLE, BUNDLE.new(signatures=self.signatures))
         return hashes.tagged(hashes.SEAL, statement(self.count, self.root) + signatures)
 
     def verify(self, key_list: KeyList, demand: int = ALL_KEYS) -> None:
         """Checks the producer's signatures."""
+        check_signature_list(self.signatures, self.producer)
         known = self.producer == key_list.kid()
         ensure(known, "authn.deny.unknown_key", "the event's producer has other keys")
-        signed, keys = {half.algorithm for half in self.halves}, set(key_list.algorithms())
+        signed, keys = {half.alg for half in self.signatures}, set(key_list.algorithms())
         required = keys & {ED25519} if demand == ED25519_ALONE else keys
         ensure(required <= signed, "authn.deny.half_missing", "a required signature is missing")
         ensure(signed <= keys, "authn.deny.algorithm", "signed with an algorithm without registered key")
         # Every event needs an Ed25519 signature, even if the key list has no Ed25519 key.
         ensure(ED25519 in signed, "authn.deny.signature", "the Ed25519 signature is missing")
         message = hashes.pae(hashes.BUNDLE, statement(self.count, self.root))
-        for half in self.halves:
-            valid = _producer_half_is_valid(half, key_list.key(half.algorithm), message)
-            ensure(valid, "authn.deny.signature", f"invalid {NAMES[half.algorithm]} signature")
+        for half in self.signatures:
+            valid = _producer_half_is_valid(half, key_list.key(half.alg), message)
+            ensure(valid, "authn.deny.signature", f"invalid {NAMES[half.alg]} signature")
 
 
 class SignedEvent:
@@ -61,64 +62,96 @@ class SignedEvent:
         self.event, self.nonce, self.seal = event, nonce, seal
 
     @classmethod
-    def decode(cls, data: bytes, in_leaf: bool = False):
-        """Runs all checks that need no key. Only the event of a transaction leaf may leave out its payload."""
-        signed = decode_wrapper(SIGNED_EVENT, data, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX)
-        count = signed.others + 1
-        ensure(count <= BUNDLE_EVENTS_MAX, "event.bundle", f"a bundle of {count} events")
-        ensure(len(signed.nonce) == NONCE_BYTES, "event.bundle", "the nonce does not have 16 bytes")
-        event = decode_event(signed.event, in_leaf)
-        ensure(len(signed.path) % 32 == 0, "event.bundle", "the path is not a list of hashes")
-        leaf = trees.leaf_hash(event_id(event) + signed.nonce)
-        root = trees.as_code("event.bundle", trees.root_by_path, leaf, signed.index, count, chunks(signed.path, 32))
-        return cls(event, signed.nonce, Seal(count, root, event.producer, signed.signatures))
+    def decode(cls, data: bytes):
+        """Applies the rules of admission to all but the signatures."""
+        wrapper = decode_wrapper(SIGNED_EVENT, data, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX)
+        return cls._sealed(wrapper, decode_event)
 
-    def id(self) -> bytes:
-        """Returns the event id."""
-        return event_id(self.event)
+    @classmethod
+    def read(cls, data: bytes):
+        """Reads what a proof needs of the event in a transaction leaf, which may leave out its payload."""
+        try:
+            signatures = sum(number == SIGNATURES_FIELD for number, _, _ in split(data))
+        except DecodeError as error:
+            raise Refusal("event.malformed", f"invalid signed event: {error}") from None
+        ensure(signatures <= SIGNATURES_READ_MAX, SIGNATURE_LIST, f"{signatures} signatures")
+        return cls._sealed(decode_strict(SIGNED_EVENT, data, ITEM_BYTES_MAX, *CODES), _read_in_leaf)
+
+    @classmethod
+    def _sealed(cls, wrapper, read_inner):
+        count = wrapper.others + 1
+        ensure(count <= BUNDLE_EVENTS_MAX, "event.bundle", f"a bundle of {count} events")
+        ensure(len(wrapper.nonce) == NONCE_BYTES, "event.bundle", "the nonce does not have 16 bytes")
+        event = read_inner(wrapper.event)
+
+        ensure(len(wrapper.path) % 32 == 0, "event.bundle", "the path is not a list of hashes")
+        leaf = trees.leaf_hash(event.id + wrapper.nonce)
+        root = as_code("event.bundle", trees.root_by_path, leaf, wrapper.index, count, chunks(wrapper.path, 32))
+        return cls(event, wrapper.nonce, Seal(count, root, event.producer, wrapper.signatures))
 
     def is_payload_left_out(self) -> bool:
         """Returns whether the event had a payload that its receipt leaves out."""
         return self.event.content_sha256 != hashes.sha256(self.event.payload)
-
-    def check_custody(self, holders) -> None:
-        """Checks every hop; `holders` maps kids to key lists, and an unknown holder breaks the chain."""
-        content, before = self.event.content_sha256, None
-        for number, hop in enumerate(self.event.custody):
-            try:
-                key_list = holders.get(hop.kid)
-                if key_list is None:
-                    raise Refusal("event.custody", "unknown holder")
-                earlier = before is not None and before.at_ms > hop.at_ms
-                ensure(not earlier, "event.custody", "earlier than the hop before it")
-                check_by_keys(key_list, hop.signatures, custody_statement(content, before, hop))
-            except Refusal as refusal:
-                raise Refusal("event.custody", f"hop {number}: {refusal.note}") from None
-            before = hop
 
 
 def decode_wrapper(kind, data: bytes, bytes_max: int):
     """Decodes the outer message of a bundle or of a signed event, and counts its signatures."""
     wrapper = decode_strict(kind, data, bytes_max, *CODES)
     ensure(bool(wrapper.signatures), "event.unsigned", "no signature at all")
-    ensure(len(wrapper.signatures) <= SIGNATURES_MAX, LIST, f"{len(wrapper.signatures)} signatures")
+    ensure(len(wrapper.signatures) <= SIGNATURES_MAX, SIGNATURE_LIST, f"{len(wrapper.signatures)} signatures")
     return wrapper
 
 
-def decode_event(event_bytes: bytes, in_leaf: bool = False):
-    """Decodes an event without a signature, and checks every field and the payload's hash."""
-    event = decode_strict(EVENT, event_bytes, EVENT_BYTES_MAX, *CODES)
-    check_fields(event)
-    matches = event.content_sha256 == hashes.sha256(event.payload) or in_leaf and not event.payload
-    ensure(matches, "event.content_hash", "the payload has another SHA-256")
+def read_event(data: bytes, kind: Message = EVENT):
+    """Returns the fields of a decided event with its `id`. `unknown_fields` has the encoded fields of later versions."""
+    event = _read_framed(data, kind)
+    check_payload(event)
     return event
 
 
-def event_id(event) -> bytes:
-    """Returns the id of a decoded event, which covers the payload's hash instead of the payload."""
-    covered = copy(event)
-    covered.payload = b""
-    return hashes.tagged(hashes.EVENT_ID, encode(EVENT, covered))
+def decode_event(data: bytes):
+    """Works like `read_event`, and also applies the rules of admission."""
+    ensure(len(data) <= EVENT_BYTES_MAX, "event.too_large", f"an event has at most {EVENT_BYTES_MAX} bytes")
+    event = _read_framed(data, EVENT)
+    ensure(encode(EVENT, event) + event.unknown_fields == data, "event.malformed", "the encoding is not canonical")
+    check_fields(event)
+    check_payload(event)
+    return event
+
+
+def _read_in_leaf(data: bytes):
+    event = _read_framed(data, EVENT_IN_PROOF)
+    ensure(len(event.content_sha256) == 32, "event.content_hash", "the event lacks the hash of its payload")
+    if event.payload:
+        check_payload(event)
+    return event
+
+
+def _read_framed(data: bytes, kind: Message):
+    try:
+        event = read(kind, data)
+    except DecodeError as error:
+        raise Refusal("event.malformed", f"invalid event: {error}") from None
+
+    # The id does not cover the payload, so the payload must have one form and one hash.
+    numbers = [number for number, _, _ in split(data)]
+    ensure(numbers.count(PAYLOAD_FIELD) == bool(event.payload), "event.malformed", "the payload is empty or repeated")
+    ensure(numbers.count(HASH_FIELD) <= 1, "event.malformed", "the payload's hash is repeated")
+
+    event.id = event_id(data)
+    event.unknown_fields = b"".join(encoded for number, _, encoded in split(data) if number not in EVENT.fields)
+    return event
+
+
+def check_payload(event) -> None:
+    """Refuses a payload that does not match the event's hash. An absent payload counts as empty."""
+    ensure(event.content_sha256 == hashes.sha256(event.payload), "event.content_hash", "the payload has another SHA-256")
+
+
+def event_id(data: bytes) -> bytes:
+    """Returns the id of a well framed event, which covers the payload's hash instead of the payload."""
+    covered = (encoded for number, _, encoded in split(data) if number != PAYLOAD_FIELD)
+    return hashes.tagged(hashes.EVENT_ID, b"".join(covered))
 
 
 def statement(count: int, root: bytes) -> bytes:
@@ -131,14 +164,7 @@ def chunks(data: bytes, size: int) -> list:
     return [data[at : at + size] for at in range(0, len(data), size)]
 
 
-def custody_statement(content: bytes, before, hop) -> bytes:
-    """Returns the bytes that a custodian signs: payload hash, previous hop's hash or zeros, kid, time, note hash."""
-    link = hashes.ZERO if before is None else hashes.sha256(encode(CUSTODY_HOP, before))
-    note = hashes.sha256(hop.note.encode("utf-8"))
-    return hashes.pae(hashes.CUSTODY, cbor.encode([content, link, hop.kid, hop.at_ms, note]))
-
-
 def _producer_half_is_valid(half, key: bytes, message: bytes) -> bool:
-    if half.algorithm == ED25519:
-        return ed25519.is_valid_zip215(key, message, half.signature)
-    return mldsa.is_valid(half.algorithm, key, message, half.signature)
+    if half.alg == ED25519:
+        return ed25519.is_valid_zip215(key, message, half.sig)
+    return mldsa.is_valid(half.alg, key, message, half.sig)

@@ -46,7 +46,7 @@ class Home:
         key, tenant = str(self.folder / self._producer["key"]), self._producer["tenant"]
         genesis, keys = open_genesis(self.genesis, self.chain), open_key_file(key, passphrase)
         reader = Reader(encrypt_for, tenant, self.chain, self.nodes, self.tls, self.token) if encrypt_for else None
-        defaults, size = {"network": genesis.network, "tenant": tenant}, genesis.limits.event_bytes
+        defaults, size = {"network": genesis.network, "tenant": tenant}, genesis.event_bytes
         return SignedProducer(self.kafka, topic, keys, Seqs(key + ".seqs"), self.highest, size, reader, defaults, FIRST_STREAM)
 
     def follow(self, *topics: str) -> Generator[RecordResult, None, None]:
@@ -63,7 +63,7 @@ class Home:
                 row, _ = self._rows.read(Node(address, self.tls, self.token), name, tenant, key, time.time())
                 return 0 if row is None else cbor.decode(row)[1]
             except BAD_ANSWER as error:
-                failure = f"{address}: {error}"
+                failure = f"{address}: {error!r}"
         raise OSError(f"no node proves the stream's highest number; {failure}")
 
 

@@ -15,8 +15,10 @@ from contextlib import suppress
 from itertools import groupby, islice
 
 from .bundle import Bundle, sign_bundle
-from .events import decode_event, decode_wrapper, event_id
 from .event_json import event_from_fields
+from .event_rules import check_fields
+from .events import check_payload, decode_event, decode_wrapper, event_id
+from .genesis import open_genesis
 from .keyring import KeySet
 from .limits import (
     BUNDLE_BYTES_MAX,
@@ -105,7 +107,9 @@ class SignedProducer:
         encrypt(draft)
         encoded = encode(EVENT, draft)
         ensure(len(encoded) <= self.event_bytes, "event.too_large", f"an event has at most {self.event_bytes} bytes")
-        entry = _Gathered(decode_event(encoded), len(encoded), cursor, Future(), encrypt)
+        check_fields(draft)
+        check_payload(draft)
+        entry = _Gathered(draft, len(encoded), cursor, Future(), encrypt)
         entry.future.set_running_or_notify_cancel()
         with self.lock:
             if not self.seqs.has(self.kid, stream):
@@ -161,7 +165,7 @@ class SignedProducer:
         for bundle in bundles:
             self._produce(bundle)
         for entry in entries:
-            entry.future.set_result(event_id(entry.event))
+            entry.future.set_result(event_id(encode(EVENT, entry.event)))
 
     def _store(self, entries: list) -> tuple:
         stream = entries[0].event.stream
@@ -280,14 +284,13 @@ def follow(
 
     The first list covers all existing records, so the caller never acts on a partial history. Each later list has
     the new records and may be empty. Repeats are left out. A GAP means that records are missing or that their proofs
-    have expired. Once an epoch change proves that the chain is too new for the kit, the first record that the kit
-    cannot verify raises the `Refusal` `protocol.too_new`.
+    have expired.
     """
-    return follow_records(settings, RecordVerifier(genesis, chain, topics))
+    return follow_records(settings, RecordVerifier(open_genesis(genesis, chain), topics))
 
 
-def follow_records(settings: dict, records: RecordVerifier, tail: int | None = None):
-    """Works like `follow`, for a caller that fills gaps with `records.skip_to`. `tail` limits the old offsets read."""
+def follow_records(settings: dict, records: RecordVerifier):
+    """Works like `follow`, for a caller that fills gaps with `records.skip_to`."""
     import confluent_kafka as client
 
     reader = _reader(client, settings, "read_committed")
@@ -299,18 +302,10 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
     # The time at which the buffered records were marked, until `proofs` is read for them.
     marked = None
     paused, found, gaps = set(), [], _Gaps(records)
-    records.is_live = True
     # The first pass reads the existing records. Each later pass reads the records announced in the previous pass.
     passes, announced = 0, {}
     # The times at which the pass began, and at which its targets were read.
     began = targeted = 0.0
-
-    def begin(partition_id: tuple) -> int:
-        # Every epoch change is needed, however old it is.
-        if tail is None or partition_id == EPOCHS:
-            return client.OFFSET_BEGINNING
-        low, high = _ends(client, watcher, parts[partition_id])
-        return max(low, high - tail)
 
     def ends(partition_ids) -> dict:
         return {partition_id: _ends(client, watcher, parts[partition_id])[1] for partition_id in partition_ids}
@@ -319,7 +314,7 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
         return all(reached[partition_id] >= end for partition_id, end in ends.items())
 
     try:
-        reader.assign([client.TopicPartition(*partition_id, begin(partition_id)) for partition_id in parts])
+        reader.assign([client.TopicPartition(*partition_id, client.OFFSET_BEGINNING) for partition_id in parts])
         targets = ends(parts)
         while True:
             for message in reader.consume(500, 0.2):
@@ -346,15 +341,13 @@ def follow_records(settings: dict, records: RecordVerifier, tail: int | None = N
             paused = full
             if are_reached(targets) and not records.waits_below(targets):
                 announced = gaps.lacking(announced)
-                if not gaps.too_new and (not announced or targeted - began >= LATE_S):
+                if not announced or targeted - began >= LATE_S:
                     found += gaps.missing(announced, targets)
                     announced, began, passes = gaps.announced(), time.monotonic(), passes + 1
                 targeted, targets = time.monotonic(), ends(announced)
             if passes >= 2:
                 yield found
                 found = []
-            if gaps.too_new:
-                raise gaps.too_new
     finally:
         reader.close()
         watcher.close()
@@ -367,20 +360,12 @@ class _Gaps:
         self.records = records
         # The highest number of each partition that the caller has received, as a record or as a gap.
         self.reported = {}
-        # The refusal that ends the consumer after a proven upgrade.
-        self.too_new = None
 
     def poll(self) -> list:
         """Returns the available results, excluding commits, epochs and repeats."""
         begun = {partition_id for partition_id in self.records.streams if self.records.last(partition_id) is not None}
         found = []
         for read in self.records.poll():
-            try:
-                if read.status == REFUSED:
-                    self.records.known.check_not_too_new()
-            except Refusal as refusal:
-                self.too_new = refusal
-                continue
             if read.partition_id not in (COMMITS, EPOCHS) and read.status != REPEATED:
                 found.append(self._mark(read, begun))
         return found

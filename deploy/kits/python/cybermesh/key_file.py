@@ -39,8 +39,8 @@ BEGIN = "-----BEGIN ENCRYPTED PRIVATE KEY-----"
 END = "-----END ENCRYPTED PRIVATE KEY-----"
 
 FILE_BYTES_MAX = 64 * 1024
-# A validator has four keys, the most of any role. Each block costs one key derivation.
-BLOCKS_MAX = 4
+# A validator has three keys, the most of any role. Each block costs one key derivation.
+BLOCKS_MAX = 3
 # A cost below 2^14 protects the passphrase poorly. A cost above 256 MiB could exhaust the reader's memory.
 COST_MIN, MEMORY_MAX = 1 << 14, 256 * 1024 * 1024
 SCRYPT = bytes.fromhex("2b06010401da47040b")

@@ -1,10 +1,8 @@
 """Private signing keys, derived from 32-byte seeds. The kit never writes or prints these keys.
 
-A key set signs with every key of its key list, in algorithm order. Checkpoint and network keys are loaded but not used
-for signing.
+A key set signs with every key of its key list, in algorithm order. A network key is loaded but does not sign.
 """
 
-import os
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -13,7 +11,7 @@ from .keys import ED25519, ML_DSA_44, ML_DSA_65, KeyList
 from .refusal import ensure
 
 ROLES = ("producer", "service", "forwarder", "agent", "administrator", "validator")
-USES = ("sign", "checkpoint", "network")
+USES = ("sign", "network")
 
 
 class PrivateKey:
@@ -64,7 +62,7 @@ def uses(role: str, post_quantum: int = ML_DSA_65):
     """The keys that a holder of this role has; a producer chooses its post-quantum level."""
     level = {"producer": post_quantum, "forwarder": ML_DSA_44}.get(role, ML_DSA_65)
     signing = [("sign", ED25519), ("sign", level)]
-    return signing + ([("checkpoint", ML_DSA_44), ("network", ED25519)] if role == "validator" else [])
+    return signing + ([("network", ED25519)] if role == "validator" else [])
 
 
 def from_seeds(role: str, seeds, post_quantum: int = ML_DSA_65) -> KeySet:
@@ -73,8 +71,3 @@ def from_seeds(role: str, seeds, post_quantum: int = ML_DSA_65) -> KeySet:
     if role not in ROLES or len(seeds) != len(wanted):
         raise ValueError(f"the role must be one of {', '.join(ROLES)}, and {role} needs {len(wanted)} seeds")
     return KeySet(role, [(use, PrivateKey(algorithm, seed)) for (use, algorithm), seed in zip(wanted, seeds)])
-
-
-def generate(role: str, post_quantum: int = ML_DSA_65) -> KeySet:
-    """Fresh keys from the operating system's randomness."""
-    return from_seeds(role, [os.urandom(32) for _ in uses(role, post_quantum)], post_quantum)

@@ -3,13 +3,13 @@
 A key list is `[[algorithm, key], …]`, strictly ascending by algorithm. The key id (kid) is the tagged hash of the
 key list, so no key of a hybrid key list can be swapped.
 
-The refusal codes are `key.list` (empty, unsorted, or registered without Ed25519), `key.length` and `key.weak`.
+The refusal codes are `key.list` (empty or unsorted) and `key.length`.
 """
 
-from . import ed25519, hashes, mldsa
+from . import hashes
 from .limits import KIB, SIGNATURES_MAX
-from .refusal import Refusal, ensure
-from .schema import Blob, Choice, ListOf, Record, Newtype, ascending
+from .refusal import ensure
+from .schema import Blob, Choice, ListOf, Newtype, Record, ascending
 
 ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87 = 1, 2, 3, 4
 
@@ -49,16 +49,6 @@ class KeyList(Newtype):
         right = all(len(one.key) == KEY_BYTES[one.algorithm] for one in self.content)
         ensure(right, "key.length", "a key of the wrong length")
 
-    def check_for_registration(self) -> None:
-        """Refuses a key list without an Ed25519 key, or with a weak key whose signatures can be forged."""
-        key = self.key(ED25519)
-        if key is None:
-            raise Refusal("key.list", "a key list without an Ed25519 key")
-        ensure(len(key) == KEY_BYTES[ED25519], "key.length", "an Ed25519 key of the wrong length")
-        check_ed25519_key(key)
-        for one in self.content[1:]:
-            check_ml_dsa_key(one.key)
-
     def kid(self) -> bytes:
         """Returns the key id."""
         return hashes.tagged(hashes.KID, self.encoded())
@@ -70,41 +60,3 @@ class KeyList(Newtype):
     def key(self, algorithm: int):
         """The key of one algorithm, or None."""
         return next((one.key for one in self.content if one.algorithm == algorithm), None)
-
-    def has_post_quantum(self) -> bool:
-        """Returns whether the key list has an ML-DSA key."""
-        return any(algorithm != ED25519 for algorithm in self.algorithms())
-
-
-def check_ed25519_key(key: bytes) -> None:
-    """Refuses an Ed25519 key that must not be registered."""
-    ensure(
-        ed25519.key_is_valid(key), "key.weak", "an Ed25519 key that is weak, non-canonical or of mixed order"
-    )
-
-
-# An ML-DSA key is a 32-byte seed and the rows of t1: 256 coefficients of 10 bits each, lowest bits first.
-SEED_BYTES, ROW_BYTES = 32, 320
-# An honest row has 226 different values on average.
-VALUES_MIN = 128
-
-
-def check_ml_dsa_key(key: bytes) -> None:
-    """Refuses an ML-DSA key with a row of too few distinct values.
-
-    Signatures can be forged under a key whose t1 is zero or near zero modulo q. No check detects every unsafe key,
-    because the owner can also disclose the secret.
-    """
-    rows = [
-        int.from_bytes(key[at : at + ROW_BYTES], "little") for at in range(SEED_BYTES, len(key), ROW_BYTES)
-    ]
-    values = [len({row >> shift & 0x3FF for shift in range(0, 8 * ROW_BYTES, 10)}) for row in rows]
-    valid = bool(rows) and min(values) >= VALUES_MIN
-    ensure(valid, "key.weak", "an ML-DSA key with a row of too few values")
-
-
-def signature_is_valid(algorithm: int, key: bytes, message: bytes, signature: bytes) -> bool:
-    """Returns whether a signature is valid by the strict rule, which applies to all signers except producers."""
-    if algorithm == ED25519:
-        return ed25519.is_valid_strict(key, message, signature)
-    return mldsa.is_valid(algorithm, key, message, signature)

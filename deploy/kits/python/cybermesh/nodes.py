@@ -8,22 +8,21 @@ from contextlib import closing, suppress
 from copy import copy
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from threading import Timer
-from types import SimpleNamespace
 from urllib.parse import urlencode, urlsplit
 
 from .consensus import Decision, DecisionCertificate, EpochChange
 from .epochs import KnownEpochs
-from .genesis import open_genesis
-from .limits import GENESIS_BYTES_MAX, KIB
+from .genesis import GenesisHead
+from .limits import KIB
 from .receipt import CERTIFICATE, HISTORY, PATH, HistoryProof, prove
 from .refusal import Refusal, ensure
 from .schema import decode_canonical
 from .state import StateProof, check_state
 from .tokens import token_headers
 
-# The size limit of an answer. A page has at most 2 MiB of rows, or 200 rows with their proofs.
+# The size limit of an answer.
 ANSWER_BYTES_MAX = 8192 * KIB
-# An answer may take 10 s. A node that lacks the height, or limits the rate, is asked 3 times, with a pause of 1 s.
+# An answer may take 10 s. A node that limits the rate is asked 3 times, with a pause of 1 s.
 WAIT_S, TRIES, PAUSE_S = 10, 3, 1
 # A state that is older than 60 s could show a key that has been replaced, or a used number as free.
 AGE_S_MAX = 60
@@ -41,19 +40,19 @@ class Node:
         """Returns a JSON answer."""
         return json.loads(self.read(f"{path}?{urlencode(query)}"))
 
-    def read(self, target: str, bytes_max: int = ANSWER_BYTES_MAX, tries: int = TRIES) -> bytes:
+    def read(self, target: str, tries: int = TRIES) -> bytes:
         """Returns the body of an answer."""
-        status, body = self._request(target, bytes_max)
+        status, body = self._request(target)
         if status == 200:
             return body
         if status == 403:
-            raise OSError(f"HTTP status 403 for {target}; pass a `scope` or tenant that this credential may read")
+            raise OSError(f"HTTP status 403 for {target}; name a tenant that this credential may read")
         if status != 429 or tries == 1:
             raise OSError(f"HTTP status {status}")
         time.sleep(PAUSE_S)
-        return self.read(target, bytes_max, tries - 1)
+        return self.read(target, tries - 1)
 
-    def _request(self, target: str, bytes_max: int) -> tuple:
+    def _request(self, target: str) -> tuple:
         """Returns status and body. Unlike `urlopen`, the request follows no redirect and has a total deadline."""
         if self.url.scheme == "https":
             connection = HTTPSConnection(self.url.netloc, timeout=WAIT_S, context=self.tls)
@@ -67,7 +66,7 @@ class Node:
             deadline.start()
             try:
                 with connection.getresponse() as answer:
-                    return answer.status, answer.read(bytes_max)
+                    return answer.status, answer.read(ANSWER_BYTES_MAX)
             finally:
                 deadline.cancel()
 
@@ -81,7 +80,8 @@ class Rows:
     def read(self, node: Node, name: str, tenant: str, key: bytes, now_s: float) -> tuple:
         """Returns the value of the row `/v1/state/NAME` or `None`, and the time of its state."""
         if self._known is None:
-            self._known = KnownEpochs(open_genesis(node.read("/v1/genesis", GENESIS_BYTES_MAX), self.chain), [], None)
+            head = decode_canonical(GenesisHead, node.read("/v1/genesis/head"))
+            self._known = KnownEpochs(head.committee(self.chain), [], None)
         while changes := node.get("/v1/epoch-changes", {"from_epoch": len(self._known.ends)})["epoch_changes"]:
             for change in changes:
                 self._known.extend(from_base64(EpochChange, change))
@@ -101,7 +101,7 @@ def _shut_down(stream) -> None:
 
 
 def proven_decision(known: KnownEpochs, chain: bytes, proof: dict) -> Decision:
-    """Returns the decision of a proof in JSON, unless the proof rests on retired keys."""
+    """Returns the decision of a proof in JSON, unless its certificate is of a past epoch."""
     decision = from_base64(Decision, proof["decision"])
     certificate = from_base64(DecisionCertificate, proof["certificate"])
     decision_proof = CERTIFICATE, certificate
@@ -113,9 +113,9 @@ def proven_decision(known: KnownEpochs, chain: bytes, proof: dict) -> Decision:
     # A proof can record the end of an epoch, so each thread works on its own copy.
     known = copy(known)
     known.ends = list(known.ends)
-    top = prove(SimpleNamespace(decision=decision, decision_proof=decision_proof), chain, known)
+    top = prove(decision, decision_proof, chain, known)
     live = top.ends_epoch() or not known.has_ended(top.epoch)
-    ensure(live, "receipt.epoch_ended", "the certificate rests on retired keys")
+    ensure(live, "receipt.epoch_ended", "the certificate is of a past epoch")
     return decision
 
 

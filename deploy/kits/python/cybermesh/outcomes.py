@@ -1,7 +1,6 @@
-"""The outcomes a transaction can have: number and name of every code of class `final` or `author`.
+"""The names of the outcomes that the kit knows. A receipt carries the number, and verifies with any number.
 
-A receipt carries the number. A number that is not here is refused, so this table grows with
-`proto/codes.toml`; `tests/conformance/run_vectors.py` compares the two.
+`tests/conformance/run_vectors.py` compares this table with `proto/codes.toml`.
 """
 
 OUTCOMES = {
@@ -65,7 +64,7 @@ OUTCOMES = {
     91: "authn.deny.demand_raised",
     92: "authz.deny.type",
     93: "authz.deny.tenant",
-    94: "event.beyond_span",
+    94: "event.window_full",
     95: "event.too_many_streams",
     96: "governance.quorum_lost",
     97: "redrive.root_unknown",

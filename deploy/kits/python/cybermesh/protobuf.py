@@ -1,20 +1,18 @@
-"""Canonical protobuf. `decode` accepts exactly the output of `encode`.
+"""Protobuf with the wire types 0 and 2, in three grades of strictness.
 
-Fields are in ascending order. A singular field occurs at most once and never with its default value. Varints are
-minimal, text is UTF-8, and unknown fields and trailing bytes are refused. Standard libraries write this encoding by
-default.
+- `split` checks only the framing: shortest varints, field numbers that never descend, and no trailing bytes.
+- `read` also converts the known fields like a stock library, and skips the others.
+- `decode` accepts exactly the output of `encode`: no unknown field, no second value and no written default.
 
-Enums are open: the decoder preserves unknown and negative numbers (ten bytes on the wire) for later validation. An
-empty sub-message counts as present. A oneof has at most one member. An `optional` field is None while it is absent,
-so its value 0 is written.
-
-Invalid input raises `DecodeError`, which the caller maps to a refusal code.
+Enums are open, and an empty sub-message counts as present. Invalid input raises `DecodeError`, which the caller maps
+to a refusal code.
 """
 
 from types import SimpleNamespace
 
 VARINT, LENGTH = 0, 2
 U64 = 1 << 64
+FIELD_MAX = (1 << 29) - 1
 
 UINT32, UINT64, ENUM, BOOL, BYTES, STRING, MESSAGE = (
     "uint32",
@@ -30,21 +28,21 @@ VARINTS = (UINT32, UINT64, ENUM, BOOL)
 
 
 class DecodeError(Exception):
-    """The bytes are not the canonical encoding of this message type."""
+    """The bytes are not an encoding of this message type."""
 
 
 class Field:
-    """One field; `choice` names the oneof it belongs to."""
+    """One field of a message type."""
 
-    def __init__(self, number: int, name: str, kind: str, message=None, repeated=False, choice=None, optional=False):
+    def __init__(self, number: int, name: str, kind: str, message=None, repeated=False):
         self.number, self.name, self.kind, self.message = number, name, kind, message
-        self.repeated, self.choice, self.optional = repeated, choice, optional
+        self.repeated = repeated
 
     def default(self):
         """Returns the value of an absent field."""
         if self.repeated:
             return []
-        return None if self.optional else DEFAULTS[self.kind]
+        return DEFAULTS[self.kind]
 
 
 class Message:
@@ -78,29 +76,44 @@ def encode(kind: Message, message) -> bytes:
     return bytes(out)
 
 
+def split(data: bytes):
+    """Yields the number, the value and the encoding of each field. A value is an integer or bytes."""
+    at, previous = 0, 1
+    while at < len(data):
+        start = at
+        key, at = _read_varint(data, at)
+        number, wire_type = divmod(key, 8)
+        if number < previous or number > FIELD_MAX or wire_type not in (VARINT, LENGTH):
+            raise DecodeError("a field out of order, or of an unsupported wire type")
+
+        value, at = _read_varint(data, at)
+        if wire_type == LENGTH:
+            if value > len(data) - at:
+                raise DecodeError("truncated")
+            value, at = data[at : at + value], at + value
+        previous = number
+        yield number, value, data[start:at]
+
+
+def read(kind: Message, data: bytes):
+    """Reads the known fields of a message. The last value of a singular field counts."""
+    message = kind.new()
+    for number, value, _ in split(data):
+        field = kind.fields.get(number)
+        if field is None:
+            continue
+        if field.repeated:
+            getattr(message, field.name).append(_convert(field, value))
+        else:
+            setattr(message, field.name, _convert(field, value))
+    return message
+
+
 def decode(kind: Message, data: bytes):
     """Decodes a message from its canonical encoding."""
-    message = kind.new()
-    at, last, chosen = 0, 0, set()
-    while at < len(data):
-        key, at = _read_varint(data, at)
-        field = kind.fields.get(key >> 3)
-        if field is None or key & 7 != (VARINT if field.kind in VARINTS else LENGTH):
-            raise DecodeError("an unknown field, or one of another type")
-        if field.number < last or field.number == last and not field.repeated:
-            raise DecodeError("fields are not strictly ascending")
-        last = field.number
-        if field.choice is not None:
-            if field.choice in chosen:
-                raise DecodeError("two members of a oneof")
-            chosen.add(field.choice)
-        value, at = _read_value(field, data, at)
-        if field.repeated:
-            getattr(message, field.name).append(value)
-        elif value == field.default():
-            raise DecodeError("a default value that is written out")
-        else:
-            setattr(message, field.name, value)
+    message = read(kind, data)
+    if encode(kind, message) != data:
+        raise DecodeError("a field is unknown, repeated, out of range or has its default value")
     return message
 
 
@@ -138,30 +151,18 @@ def _read_varint(data: bytes, at: int):
     return number, at
 
 
-def _read_value(field: Field, data: bytes, at: int):
-    number, at = _read_varint(data, at)
-    if field.kind in VARINTS:
-        return _in_range(field.kind, number), at
-    if number > len(data) - at:
-        raise DecodeError("truncated")
-    value, at = data[at : at + number], at + number
+def _convert(field: Field, value):
+    if isinstance(value, int) != (field.kind in VARINTS):
+        raise DecodeError(f"the field {field.name} has another type")
     if field.kind == MESSAGE:
-        return decode(field.message, value), at
+        return read(field.message, value)
     if field.kind == STRING:
         try:
-            return value.decode("utf-8"), at
+            return value.decode("utf-8")
         except UnicodeDecodeError:
             raise DecodeError("text that is not UTF-8") from None
-    return value, at
-
-
-def _in_range(kind: str, number: int):
-    """Refuses a number that overflows its type. Other decoders would truncate it, which allows a second encoding."""
-    if kind == ENUM:
-        number = number - U64 if number >= U64 - (1 << 31) else number
-        fits = number < 1 << 31
-    else:
-        fits = kind == UINT64 or number < (1 << 32 if kind == UINT32 else 2)
-    if not fits:
-        raise DecodeError("a number too large for its field")
-    return bool(number) if kind == BOOL else number
+    if field.kind == UINT32:
+        return value % 2**32
+    if field.kind == ENUM:
+        return (value + 2**31) % 2**32 - 2**31
+    return bool(value) if field.kind == BOOL else value

@@ -11,22 +11,27 @@ from .encryption import encrypt
 from .limits import KIB, NAME_BYTES_MAX, PERIODS_MAX, READER_KEY_BYTES
 from .nodes import AGE_S_MAX, BAD_ANSWER, Node, Rows
 from .refusal import ensure
-from .schema import NUMBER, Fixed, ListOf, Record, Row, Text, decode_canonical
+from .schema import NUMBER, Fixed, ListOf, Record, Text, decode_canonical
 
 # An idle chain decides every 10 s.
 REFRESH_S = 10
 # A node that needs more than 2 s holds up `send`, so the next refresh asks another one.
 SLOW_S = 2
 DAY_MS = 86_400_000
-READERS_SPACE = b"\x2b"
+READERS_SPACE = b"\x27"
+
+
+class Period(Record):
+    """The public key of a reader for a span of time."""
+
+    FIELDS = {"from_ms": NUMBER, "until_ms": NUMBER, "key": Fixed(READER_KEY_BYTES)}
 
 
 class ReaderRow(Record):
-    """A reader as stored in the state. Each period has its beginning, its end and its key."""
+    """A reader as stored in the state."""
 
     NAME, BYTES_MAX = "reader row", 48 * KIB
-    PERIODS = ListOf(Row(NUMBER, NUMBER, Fixed(READER_KEY_BYTES)), PERIODS_MAX)
-    FIELDS = {"name": Text(NAME_BYTES_MAX), "revision": NUMBER, "periods": PERIODS}
+    FIELDS = {"name": Text(NAME_BYTES_MAX), "revision": NUMBER, "periods": ListOf(Period, PERIODS_MAX)}
 
 
 class Reader:
@@ -61,8 +66,9 @@ class Reader:
     def _key(self, event, now_s: float) -> bytes | None:
         periods = self._row.periods if now_s - self._decided_s <= AGE_S_MAX else []
         # An attacker may choose the event's time, which must not select a destroyed key or one of the far future.
-        periods = [(begin, end, key) for begin, end, key in periods if begin - DAY_MS <= now_s * 1000 < end + DAY_MS]
-        keys = (key for ms in (event.created_at_ms, now_s * 1000) for begin, end, key in periods if begin <= ms < end)
+        periods = [period for period in periods if period.from_ms - DAY_MS <= now_s * 1000 < period.until_ms + DAY_MS]
+        times_ms = event.created_at_ms, now_s * 1000
+        keys = (period.key for ms in times_ms for period in periods if period.from_ms <= ms < period.until_ms)
         return next(keys, None)
 
     def _refresh(self, now_s: float) -> None:

@@ -1,34 +1,40 @@
 """Verifies receipts. A receipt (`.cmr`) proves an item's outcome to a verifier that trusts only the genesis hash.
 
     item, outcome -> tx leaf -> tx root of a decision -> (history root of a newer one) -> certificate
-                                                        genesis -> epoch changes -------------'
+                                                           head -> epoch changes -------------'
 
 If `verify_receipt` accepts a receipt, a quorum of that chain decided the item, unless the result warns of retired
-keys. Cheap checks come first: size, encoding, genesis hash, outcome, Merkle paths, conflicts with the memory, and
+keys. Cheap checks come first: size, encoding, genesis hash, Merkle paths, conflicts with the memory, and
 epoch heights. Signatures are verified with each epoch change and at the end.
 
-A refusal has a `receipt.*` code or the code of the invalid part. `protocol.too_new` says only that the kit cannot tell.
+A refusal has a `receipt.*` code or the code of the invalid part. The verifier checks no rule of admission or
+governance, and no protocol version.
 """
 
 from dataclasses import dataclass
 
-from . import trees
-from .certificates import check_decision
+from . import cbor, trees
 from .consensus import Decision, DecisionCertificate, EpochChange
 from .epochs import EpochMemory, KnownEpochs
 from .events import ED25519_ALONE, SignedEvent
-from .genesis import open_genesis
-from .items import identity
+from .genesis import GenesisHead
 from .keys import KeyList
-from .limits import GENESIS_BYTES_MAX, EPOCH_CHANGES_MAX, PROOF_STEPS_MAX, RECEIPT_BYTES_MAX
+from .limits import EPOCH_CHANGES_MAX, ITEM_BYTES_MAX, PROOF_STEPS_MAX, RECEIPT_BYTES_MAX
 from .outcomes import OUTCOMES
-from .payload import EVENT, KINDS, TxLeaf
-from .refusal import Refusal, check_not_too_new, ensure
-from .schema import HASH, U16, Blob, ListOf, Record, Tagged, Versioned, decode_canonical
-from .trees import as_code
+from .refusal import Refusal, as_code, ensure
+from .schema import HASH, INDEX, NUMBER, U16, Blob, ListOf, Record, Tagged, Versioned, decode_canonical
 
 PATH = ListOf(HASH, PROOF_STEPS_MAX)
 CERTIFICATE, HISTORY = 1, 2
+EVENT = 1
+KINDS = {EVENT: "event", 2: "governance", 3: "evidence", 4: "report", 5: "redrive"}
+
+
+class TxLeaf(Record):
+    """A leaf of a block's transaction tree: one signed event or another item, with its outcome."""
+
+    NAME, BYTES_MAX = "tx leaf", ITEM_BYTES_MAX + 64
+    FIELDS = {"index": NUMBER, "author": INDEX, "outcome": U16, "item": Tagged(dict.fromkeys(KINDS, Blob(ITEM_BYTES_MAX)))}
 
 
 class HistoryProof(Record):
@@ -44,7 +50,6 @@ def check_decision_proof(decision_proof) -> None:
     """Refuses a malformed decision proof."""
     kind, decision_proof = decision_proof
     if kind == HISTORY:
-        decision_proof.decision.check_shape()
         decision_proof = decision_proof.certificate
     decision_proof.check_shape()
 
@@ -52,10 +57,10 @@ def check_decision_proof(decision_proof) -> None:
 class Receipt(Versioned):
     """A receipt file. The decision is proven by its own certificate (1) or through a newer decision (2)."""
 
-    NAME, BYTES_MAX, VERSION = "receipt", RECEIPT_BYTES_MAX, 1
+    NAME, BYTES_MAX = "receipt", RECEIPT_BYTES_MAX
     FIELDS = {
         "version": U16,
-        "genesis": Blob(GENESIS_BYTES_MAX),
+        "head": GenesisHead,
         "epoch_changes": ListOf(EpochChange, EPOCH_CHANGES_MAX),
         "leaf": TxLeaf,
         "path": PATH,
@@ -64,16 +69,17 @@ class Receipt(Versioned):
     }
 
     def check_shape(self) -> None:
-        ensure(self.version == self.VERSION, "wire.version", f"receipt version {self.version}")
         for epoch_change in self.epoch_changes:
             epoch_change.check_shape()
-        self.decision.check_shape()
         check_decision_proof(self.decision_proof)
 
 
 @dataclass(frozen=True)
 class VerifiedReceipt:
     """The facts that a valid receipt proves.
+
+    `item` is the id of an event, and empty for other kinds. `content` has the bytes of the signed event or other item.
+    An `outcome` that the kit does not know is a decimal number, and never means that the item was applied.
 
     `producer` is the result of the optional check of the producer's signatures, on which the proof does not depend.
     The value "other keys" means that the given keys do not belong to the event's producer. If `payload_left_out`
@@ -83,6 +89,7 @@ class VerifiedReceipt:
     retired: bool
     kind: str
     item: bytes
+    content: bytes
     outcome: str
     height: int
     index: int
@@ -105,27 +112,23 @@ def verify_receipt(
     """Verifies a receipt. `memory` and `producer` are optional."""
     ensure(memory is None or memory.chain == chain, "receipt.memory", "the memory is of another chain")
     receipt = decode_canonical(Receipt, data)
-    genesis = open_genesis(receipt.genesis, chain)
+    first = receipt.head.committee(chain)
+    signed = as_code("receipt.transaction", _prove_leaf, receipt)
+
     leaf, decision = receipt.leaf, receipt.decision
-    try:
-        ensure(leaf.outcome in OUTCOMES, "receipt.outcome", f"outcome number {leaf.outcome}")
-        tx = decision.tx
-        as_code("receipt.transaction", trees.verify_inclusion, leaf.hash(), leaf.index, tx.size, receipt.path, tx.root)
-    except Refusal:
-        # A newer version may have outcomes and events that the kit cannot read.
-        check_not_too_new(decision.protocol_version)
-        raise
-    certified = _certified(receipt, chain)
-    known = KnownEpochs(genesis, receipt.epoch_changes, memory)
+    certified = _certified(decision, receipt.decision_proof, chain)
+    known = KnownEpochs(first, receipt.epoch_changes, memory)
     top = _prove(decision, certified, known)
-    signed = SignedEvent.decode(leaf.item.received(), in_leaf=True) if leaf.item.kind() == EVENT else None
+
+    kind, content = leaf.item
     return VerifiedReceipt(
-        item=identity(leaf.item),
+        item=signed.event.id if signed else b"",
+        content=content,
         producer=_check_producer(signed, producer),
         payload_left_out=signed is not None and signed.is_payload_left_out(),
-        retired=known.has_ended(top.epoch),
-        kind=KINDS[leaf.item.kind()],
-        outcome=OUTCOMES[leaf.outcome],
+        retired=known.rests_on_retired_keys(top),
+        kind=KINDS[kind],
+        outcome=OUTCOMES.get(leaf.outcome, str(leaf.outcome)),
         height=decision.height,
         index=leaf.index,
         time_us=decision.time_us,
@@ -136,19 +139,30 @@ def verify_receipt(
     )
 
 
-def prove(message, chain: bytes, known: KnownEpochs) -> Decision:
-    """Verifies the decision of a receipt or commits record.
+def _prove_leaf(receipt: Receipt) -> SignedEvent | None:
+    """Verifies that the decision contains the leaf, and returns the leaf's event if it has one."""
+    leaf, tx = receipt.leaf, receipt.decision.tx
+    kind, covered = leaf.item
+    signed = None
+    if kind == EVENT:
+        signed = SignedEvent.read(covered)
+        covered = [signed.event.id, signed.nonce, signed.seal.hash()]
 
-    The function returns the certified decision that proves it.
-    """
-    return _prove(message.decision, _certified(message, chain), known)
+    leaf_hash = trees.leaf_hash(cbor.encode([leaf.index, leaf.author, leaf.outcome, [kind, covered]]))
+    trees.verify_inclusion(leaf_hash, leaf.index, tx.size, receipt.path, tx.root)
+    return signed
+
+
+def prove(decision: Decision, decision_proof, chain: bytes, known: KnownEpochs) -> Decision:
+    """Verifies a decision, and returns the certified decision that proves it."""
+    return _prove(decision, _certified(decision, decision_proof, chain), known)
 
 
 def _prove(decision: Decision, certified, known: KnownEpochs) -> Decision:
     top, certificate = certified
     for one in (decision, top):
         known.check_within(one)
-    check_decision(certificate, top, known.committee(top.epoch))
+    known.committee(top.epoch).check_decision(certificate, top)
     # Both decisions are now proven. A decision that ends its epoch counts even without its epoch change.
     ends = list(known.ends)
     for one in (decision, top):
@@ -162,9 +176,9 @@ def _prove(decision: Decision, certified, known: KnownEpochs) -> Decision:
     return top
 
 
-def _certified(receipt, chain: bytes):
+def _certified(decision: Decision, tagged_proof, chain: bytes):
     """The decision that has to be certified, and its certificate."""
-    decision, (kind, decision_proof) = receipt.decision, receipt.decision_proof
+    kind, decision_proof = tagged_proof
     ensure(decision.chain == chain, "chain.other", "the decision is of another chain")
     if kind == CERTIFICATE:
         return decision, decision_proof

@@ -10,8 +10,7 @@ A buffered record is refused as `record.unproven` only after `mark_pending` and 
 the caller waits for late proofs, and then reads commits and epochs to their ends. The caller should pause a partition
 while `has_capacity` is false.
 
-The refusal codes are `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certificate.*`, `receipt.*` and
-`protocol.too_new`. Any record can claim that it is too new; only `known.check_not_too_new` proves an upgrade.
+The refusal codes are `record.*`, `wire.*`, `proof.*`, `epoch_change.*`, `certificate.*` and `receipt.*`.
 """
 
 from collections import deque
@@ -22,17 +21,15 @@ from . import hashes
 from .announced import decode_value
 from .consensus import Decision, EpochChange
 from .epochs import KnownEpochs
-from .genesis import open_genesis
+from .genesis import Genesis
 from .limits import DECISION_BYTES_MAX, KIB, PARTITIONS_MAX, QC_BYTES_MAX, TOPICS_MAX
+from .outbox import check_in_outbox, record_from_bytes
 from .receipt import DECISION_PROOF, check_decision_proof, prove
 from .refusal import Refusal, ensure
-from .schema import NUMBER, U16, ListOf, Record, Newtype, ascending
-from .transactions import check_in_outbox, record_from_bytes
+from .schema import NUMBER, U16, ListOf, Newtype, Record, ascending
 
 COMMITS, EPOCHS = ("control.commits.v1", 0), ("control.epochs.v1", 0)
 NEXT, REPEATED, GAP, REFUSED = "next", "repeated", "gap", "refused"
-# A consumer without a stored position starts at the first proven record.
-ANYWHERE = None
 WAITING_MAX = 1024
 WAITING_BYTES_MAX = 4096 * KIB
 
@@ -67,7 +64,6 @@ class CommitsRecord(Record):
     FIELDS = {"decision": Decision, "decision_proof": DECISION_PROOF, "heads": OutboxHeads}
 
     def check_shape(self) -> None:
-        self.decision.check_shape()
         check_decision_proof(self.decision_proof)
         self.heads.check_shape()
         outbox = self.decision.outbox
@@ -111,31 +107,24 @@ class _Stream:
 
 
 class RecordVerifier:
-    """Verifies commits, epochs and the given topics (all by default), starting after number `begin`."""
+    """Verifies commits, epochs and the given topics (all by default). A partition starts at its first proven record."""
 
-    def __init__(
-        self, genesis: bytes, chain: bytes, topics=None, begin: int | None = ANYWHERE, any_order: bool = False
-    ):
-        # Saved records may come in any order. A live consumer refuses old heights, whose keys may be retired.
-        self.any_order = any_order
-        trusted = open_genesis(genesis, chain)
-        self.chain, self.known = chain, KnownEpochs(trusted, [], None)
-        self.topics = [(one.topic, one.partitions) for one in trusted.topics]
+    def __init__(self, genesis: Genesis, topics=None):
+        self.chain, self.topics = genesis.committee.chain, genesis.topics
+        self.known = KnownEpochs(genesis.committee, [], None)
         named = {COMMITS[0], EPOCHS[0], *(topics or [topic for topic, _ in self.topics])}
         partition_ids = [
             (topic, number) for topic, count in self.topics if topic in named for number in range(count)
         ]
         # Epoch changes are always verified from the first, because each depends on the previous validator set.
         self.streams = {
-            partition_id: _Stream(0 if partition_id == EPOCHS else begin, deque())
+            partition_id: _Stream(0 if partition_id == EPOCHS else None, deque())
             for partition_id in partition_ids
         }
-        # Each known height has its decision hash, its outbox, and the epoch of its certificate.
+        # Each known height has its decision hash and its outbox.
         self.outboxes, self.heads = {}, {}
         # The height of the newest commits record that was applied.
         self.newest = 0
-        # A reader of a broker sets this, and marks and expires the buffered records.
-        self.is_live = False
 
     def push(self, partition_id: tuple, offset: int, value: bytes) -> None:
         """Buffers the next record of a partition. Records of other topics are dropped."""
@@ -154,13 +143,8 @@ class RecordVerifier:
                     found = self._prove(partition_id, value)
                     if found is None and stage != "expired":
                         break
-                    if found is None:
-                        self.known.check_not_too_new()
                     ensure(found is not None, "record.unproven", "no commits or epochs record proves the record")
                 except Refusal as refusal:
-                    # The record may have a newer format, whose epoch change is still on its way.
-                    if self.is_live and stage != "expired" and partition_id in others:
-                        break
                     stream.waiting.popleft()
                     stream.size -= len(value)
                     yield RecordResult(partition_id, offset, REFUSED, refusal=refusal)
@@ -183,11 +167,8 @@ class RecordVerifier:
             return self._commit(decode_value(CommitsRecord, value))
         record = record_from_bytes(value)
         leaf = record.leaf
-        ensure(
-            (leaf.topic, leaf.partition) == partition_id,
-            "record.partition",
-            f"the record belongs to {leaf.topic}/{leaf.partition}",
-        )
+        note = f"the record belongs to {leaf.topic}/{leaf.partition}"
+        ensure((leaf.topic, leaf.partition) == partition_id, "record.partition", note)
         if record.height not in self.outboxes:
             return None
         check_in_outbox(record, self.outboxes[record.height][1])
@@ -197,22 +178,20 @@ class RecordVerifier:
         decision, heads = record.decision, self.by_partition(record.heads)
         known = self.outboxes.get(decision.height)
         number = heads.get(COMMITS, 0)
-        is_new = known is None or known[0] != decision.hash()
-        # An early copy makes a decision known, but saved records hold the copy that is next in sequence.
-        if is_new or number > (self.last(COMMITS) or 0):
-            if is_new and decision.height <= self.newest and not self.any_order:
+        if known is None or known[0] != decision.hash():
+            if decision.height <= self.newest:
                 # A new decision for a past height is never used, because stolen retired keys could have signed it.
                 late = f"height {decision.height}, behind {self.newest}"
                 last = self.last(COMMITS)
                 ensure(last is not None and number <= last, "record.order", late)
                 return number, decision.height, None
             try:
-                top = prove(record, self.chain, self.known)
+                prove(decision, record.decision_proof, self.chain, self.known)
             except Refusal as refusal:
                 if refusal.code == "receipt.epoch_unknown":
                     return None
                 raise
-            self.outboxes[decision.height] = decision.hash(), decision.outbox, top.epoch
+            self.outboxes[decision.height] = decision.hash(), decision.outbox
         if number > self.heads.get(COMMITS, 0):
             self.heads = heads
         return number, decision.height, None

@@ -3,11 +3,6 @@
 `proto/codes.toml` defines the codes. Notes may change, so programs must not compare them.
 """
 
-from .limits import PROTOCOL_VERSION
-
-# The input needs a newer kit, so it is neither verified nor refuted.
-TOO_NEW = "protocol.too_new"
-
 
 class Refusal(Exception):
     """The input is invalid. A refusal never indicates a fault of the kit.
@@ -16,6 +11,8 @@ class Refusal(Exception):
     """
 
     def __init__(self, code: str, note: str, event: int | None = None):
+        # A note may quote the input, which must not control a terminal or forge the line of a log.
+        note = _escaped(note)
         super().__init__(f"{code}: {note}")
         self.code = code
         self.note = note
@@ -28,6 +25,19 @@ def ensure(condition: bool, code: str, note: str) -> None:
         raise Refusal(code, note)
 
 
-def check_not_too_new(version: int) -> None:
-    """Refuses a protocol version above the kit's."""
-    ensure(version <= PROTOCOL_VERSION, TOO_NEW, f"protocol version {version} is too new; upgrade this kit")
+def check_rules(code: str, rules) -> None:
+    """Refuses with `code` at the first field that is not valid."""
+    for name, valid in rules:
+        ensure(valid, code, name)
+
+
+def as_code(code: str, check, *arguments):
+    """Runs a check and reports its refusal under another code."""
+    try:
+        return check(*arguments)
+    except Refusal as refusal:
+        raise Refusal(code, refusal.note) from None
+
+
+def _escaped(text: str) -> str:
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

@@ -9,7 +9,7 @@ back. A message is a `Record` (a positional array) or a `Newtype` (a named list 
 
 from . import cbor
 from .limits import NUMBER_MAX
-from .refusal import TOO_NEW, Refusal, ensure
+from .refusal import Refusal, ensure
 
 
 def malformed(note: str) -> Refusal:
@@ -104,21 +104,6 @@ class ListOf:
         return [self.kind.to_cbor(element) for element in value]
 
 
-class Row:
-    """A fixed number of values, each of its own kind."""
-
-    def __init__(self, *kinds):
-        self.kinds = kinds
-
-    def from_cbor(self, plain):
-        if not isinstance(plain, list) or len(plain) != len(self.kinds):
-            raise malformed(f"expected a list of {len(self.kinds)} elements")
-        return [kind.from_cbor(element) for kind, element in zip(self.kinds, plain)]
-
-    def to_cbor(self, value):
-        return [kind.to_cbor(element) for kind, element in zip(self.kinds, value)]
-
-
 class Maybe:
     """A value or null."""
 
@@ -168,7 +153,7 @@ class Bits:
 
 
 NUMBER = Number(NUMBER_MAX)
-U8, U16, U32, U64 = Number(2**8 - 1), Number(2**16 - 1), Number(2**32 - 1), Number(2**64 - 1)
+U16, U32, U64 = Number(2**16 - 1), Number(2**32 - 1), Number(2**64 - 1)
 INDEX = Number(127)
 HASH = Fixed(32)
 
@@ -209,15 +194,16 @@ class Record(Wire):
 
 
 class Versioned(Record):
-    """A record whose first field is its format version. A newer format is too new, whatever fields follow."""
+    """A record whose first field is its format version. Another format is unproven, whatever fields follow."""
 
-    VERSION = 0
+    VERSION = 1
 
     @classmethod
     def from_cbor(cls, plain):
         if isinstance(plain, list) and plain:
             version = U16.from_cbor(plain[0])
-            ensure(version <= cls.VERSION, TOO_NEW, f"{cls.NAME} format {version} is too new; upgrade this kit")
+            note = f"unproven: the {cls.NAME} has format {version}, so it is forged or needs a newer kit"
+            ensure(version == cls.VERSION, "wire.version", note)
         return super().from_cbor(plain)
 
 

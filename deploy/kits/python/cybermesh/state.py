@@ -77,7 +77,7 @@ class EntryProof(Record):
 class StateProof(Versioned):
     """A proof of a key's value, or of its absence (`None`) with the neighbouring leaf on its path, if any."""
 
-    NAME, VERSION = "state proof", 2
+    NAME = "state proof"
     BYTES_MAX = STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX + 34 * STATE_PROOF_STEPS_MAX + EntryProof.BYTES_MAX + 320
     FIELDS = {
         "version": U16,
@@ -90,12 +90,10 @@ class StateProof(Versioned):
     }
 
     def check_shape(self) -> None:
-        ensure(self.version == self.VERSION, "wire.version", f"state proof version {self.version}")
         subtree_of(self.key)
 
     def root(self) -> bytes:
         """Computes the state root that the proof implies."""
-        self.check_shape()
         found = _climb(self.key, self.value, self.neighbour, self.siblings)
         ensure(found == self.subtree.rows()[0], "state_proof.root", "the path ends outside the key's subtree")
         return self.subtree.root(subtree_of(self.key))

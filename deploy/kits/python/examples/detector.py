@@ -12,4 +12,4 @@ for address in sys.argv[1:]:
 producer.flush()
 for record in home.follow("control.policy.v1"):
     if record.status == NEXT and record.leaf:
-        print("height", record.height, "has a rule for", *record.leaf.key.decode().split("\0"), flush=True)
+        print("height", record.height, "has a rule for", record.leaf.key.split(b"\0"), flush=True)

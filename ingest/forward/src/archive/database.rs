@@ -25,14 +25,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
 const INSERT_ROWS_MAX: usize = 32;
 
 /// The migrations in order. The version of a database is the number of those that it has run.
-const MIGRATIONS: [&str; 3] = [
-    include_str!("migrations/001-tables.sql"),
-    include_str!("migrations/002-versions-and-indexes.sql"),
-    include_str!("migrations/003-decrypted-payloads.sql"),
-];
+const MIGRATIONS: [&str; 1] = [include_str!("migrations/001-tables.sql")];
 const VERSION: &str = "SELECT COALESCE(MAX(version), 0) FROM schema_versions";
-const PROBE: &str =
-    "SELECT 1 FROM blocks, transactions, evidence, state_snapshots, state_kv, validators WHERE 1 = 0";
 
 /// Settings of the session. The archive is correct without them, so a server may refuse each one.
 const SETTINGS: [&str; 6] = [
@@ -159,21 +153,12 @@ async fn migrate(client: &Client) -> Result<(), SinkError> {
 }
 
 async fn version(client: &Client) -> Result<usize, SinkError> {
-    let is_missing = |error: &Error| error.code() == Some(&SqlState::UNDEFINED_TABLE);
-    match in_time(client.query_one(VERSION, &[])).await? {
-        Err(error) if is_missing(&error) => {}
-        row => {
-            let version: i64 = row.and_then(|row| row.try_get(0)).map_err(failure)?;
-            return usize::try_from(version).map_err(|_| {
-                SinkError::Conflict(format!("the table `schema_versions` has the version {version}"))
-            });
-        }
-    }
-    // The second migration creates the table of versions.
-    match in_time(client.batch_execute(PROBE)).await? {
-        Err(error) if is_missing(&error) => Ok(0),
-        probed => probed.map(|()| 1).map_err(failure),
-    }
+    let version: i64 = match in_time(client.query_one(VERSION, &[])).await? {
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => 0,
+        row => row.and_then(|row| row.try_get(0)).map_err(failure)?,
+    };
+    usize::try_from(version)
+        .map_err(|_| SinkError::Conflict(format!("the table `schema_versions` has the version {version}")))
 }
 
 /// The transaction of one height. Dropping it rolls it back.

@@ -19,7 +19,7 @@ use cybermesh_proto::message::pb::event::v1 as pb;
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::state_proof::{DELETED, key_hash};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_proto::{Code, Digest, ValidatorIndex};
+use cybermesh_proto::{Code, Digest, Outcome, ValidatorIndex};
 use cybermesh_service::Failure;
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -98,7 +98,7 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
         let labels: BTreeMap<_, _> = event.labels.iter().map(|label| (&label.name, &label.value)).collect();
         row.labels = serde_json::to_vec(&labels).ok();
     } else {
-        row.tx_id = leaf.item.identity().ok().map(|id| bytes(id.0));
+        row.tx_id = leaf.item.transaction_id().ok().map(|id| bytes(id.0));
     }
 
     let mut parts = None;
@@ -171,7 +171,7 @@ fn evidence_row(decision: &Decision, contents: &Contents, record: EvidenceRecord
         status: outcome(record.outcome),
         ..EvidenceRow::default()
     };
-    if let Ok(signed) = SignedEvent::decode(&row.proof) {
+    if let Ok(signed) = SignedEvent::read(&row.proof) {
         row.r#type = signed.event().r#type.clone();
         row.reporter_id = Some(bytes(signed.producer().0));
         row.created_at = time(Duration::from_millis(signed.event().created_at_ms));
@@ -251,10 +251,7 @@ fn validator_id(validators: &ValidatorSet, index: ValidatorIndex) -> Option<Vec<
 
 /// Returns the name of a code, or its number if this program is older than the code.
 fn outcome(code: u32) -> String {
-    match u16::try_from(code).ok().and_then(Code::from_number) {
-        Some(known) => known.name().to_owned(),
-        None => code.to_string(),
-    }
+    u16::try_from(code).map_or_else(|_| code.to_string(), |code| Outcome(code).to_string())
 }
 
 /// Converts a height, view or count. The wire format limits them to 2^63 − 1.

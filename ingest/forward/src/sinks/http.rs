@@ -205,7 +205,7 @@ impl HttpSink {
     }
 
     /// Sends the records in order. The first rejected record ends the call, unless the sink `passes_rejections`.
-    /// A summary counts only records that move the position, and so no witness and no dead letter.
+    /// A summary counts only records that move the position, and so no canary and no dead letter.
     async fn send_all(&mut self, batch: Batch<'_>, passes_rejections: bool) -> Result<(), SinkError> {
         let started_at = Instant::now();
         let mut failures = Failures::default();

@@ -228,7 +228,7 @@ impl<S: Source, K: Sink> Task<S, K> {
             let system = (&mut self.sink, route, timing);
             refused = self.trial.run(system, &rendered, end.height.next(), rejections).await;
         } else if !refused.is_empty() || !matches!(result, Err(SinkError::Unavailable(_))) {
-            // An outage in between, such as a rate limit, does not restart the search for a witness.
+            // An outage in between, such as a rate limit, does not restart the search for a canary.
             self.trial.end();
         }
         let refusals: Vec<_> =

@@ -1,13 +1,13 @@
 //! Tells a record that a system rejects from an outage, although both get the same answer, such as HTTP 403.
 //!
-//! A trial needs a *witness*: a later record that the system accepts. The trial sends the witness and the rejected
-//! records in turns. The rejected records become dead letters only if the witness passes every time, and they fail
-//! every time. During an outage, and with wrong credentials, no witness passes, so the sink waits.
+//! A trial needs a *canary*: a later record that the system accepts. The trial sends the canary and the rejected
+//! records in turns. The rejected records become dead letters only if the canary passes every time, and they fail
+//! every time. During an outage, and with wrong credentials, no canary passes, so the sink waits.
 //!
-//! A witness has the destination of the rejected record, so that the outage of one destination makes no dead letters.
-//! Only a destination that the settings do not list can itself be the fault, which a witness with another one shows.
+//! A canary has the destination of the rejected record, so that the outage of one destination makes no dead letters.
+//! Only a destination that the settings do not list can itself be the fault, which a canary with another one shows.
 //!
-//! A witness arrives early and several times, and once more in its place. A restart forgets the trial.
+//! A canary arrives early and several times, and once more in its place. A restart forgets the trial.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::slice;
@@ -22,20 +22,20 @@ use crate::render::{Rendered, render, render_again};
 use crate::route::Route;
 use crate::sink::{Cause, Record, RecordId, Rejection, Sink, SinkError};
 
-/// The number of rejections that must follow each pass of the witness. The numbers differ, so that no rotation among
+/// The number of rejections that must follow each pass of the canary. The numbers differ, so that no rotation among
 /// good and broken servers fits them. Random failures of any rate fit them in less than 1 of 250,000 trials.
 const ROUNDS: [usize; 4] = [3, 5, 8, 16];
-/// The most candidates for a witness that are kept, each with the JSON of one record.
+/// The most candidates for a canary that are kept, each with the JSON of one record.
 const CANDIDATES_MAX: usize = 64;
 /// The most candidates that one attempt takes from a batch or from later heights, and the most that it sends.
 const SAMPLE_MAX: usize = 8;
 
-/// The search for a witness, which lasts over many attempts.
+/// The search for a canary, which lasts over many attempts.
 #[derive(Default)]
 pub(super) struct Trial {
-    /// The first rejected record of the last attempt, while no witness is known.
+    /// The first rejected record of the last attempt, while no canary is known.
     suspect: Option<Suspect>,
-    /// Later records. The last witness and new candidates stand in front, and a failed candidate moves to the end.
+    /// Later records. The last canary and new candidates stand in front, and a failed candidate moves to the end.
     candidates: VecDeque<(RecordId, DeadLetter)>,
 }
 
@@ -47,13 +47,13 @@ struct Suspect {
     next_height: Height,
 }
 
-/// Returns whether an accepted record for `witness_to` shows that the rejection of a record for `to` is no outage.
-fn is_evidence(route: &Route, witness_to: &str, to: &str, cause: Cause) -> bool {
-    if witness_to == to { cause != Cause::Destination } else { cause != Cause::Content && !route.lists(to) }
+/// Returns whether an accepted record for `canary_to` shows that the rejection of a record for `to` is no outage.
+fn is_evidence(route: &Route, canary_to: &str, to: &str, cause: Cause) -> bool {
+    if canary_to == to { cause != Cause::Destination } else { cause != Cause::Content && !route.lists(to) }
 }
 
 impl Trial {
-    /// Returns the rejections that a witness confirms. `next_height` follows the batch.
+    /// Returns the rejections that a canary confirms. `next_height` follows the batch.
     pub(super) async fn run(
         &mut self,
         (sink, route, timing): (&mut impl Sink, &Route, Timing),
@@ -62,22 +62,22 @@ impl Trial {
         rejections: &[Rejection],
     ) -> Vec<(usize, String)> {
         self.begin(route, batch, next_height, rejections);
-        let Some(witness) = self.find_witness(sink, route, timing).await else { return Vec::new() };
+        let Some(canary) = self.find_canary(sink, route, timing).await else { return Vec::new() };
         let (mut verdict, mut suspects, mut is_certain) = (Vec::new(), Vec::new(), true);
         for Rejection { index, cause, reason } in rejections {
             if let Some(record) = batch.records.get(*index)
-                && is_evidence(route, &witness.to, &record.to, *cause)
+                && is_evidence(route, &canary.to, &record.to, *cause)
             {
                 verdict.push((*index, reason.clone()));
                 suspects.push(record.clone());
                 is_certain &= *cause == Cause::Destination;
             }
         }
-        // The system may have recovered just before the witness, so each record must fail after it.
+        // The system may have recovered just before the canary, so each record must fail after it.
         let is_confirmed = if is_certain {
             rejects_all(sink, timing, &suspects).await
         } else {
-            fail_in_turns(sink, timing, &witness, &suspects).await
+            fail_in_turns(sink, timing, &canary, &suspects).await
         };
         if is_confirmed { verdict } else { Vec::new() }
     }
@@ -110,13 +110,13 @@ impl Trial {
         }
         self.candidates
             .retain(|(later, candidate)| *later > id && is_evidence(route, &candidate.place, &to, cause));
-        // The witness of the last trial stays in front, so that a long run of rejected records needs one search.
-        let witness = self.candidates.pop_front();
-        let can_have_witness = cause != Cause::Destination || !route.lists(&to);
-        self.suspect = can_have_witness.then_some(Suspect { id, to, cause, next_height });
+        // The canary of the last trial stays in front, so that a long run of rejected records needs one search.
+        let canary = self.candidates.pop_front();
+        let can_have_canary = cause != Cause::Destination || !route.lists(&to);
+        self.suspect = can_have_canary.then_some(Suspect { id, to, cause, next_height });
         self.add_candidates(route, batch, rejections);
-        if let Some(witness) = witness {
-            self.candidates.push_front(witness);
+        if let Some(canary) = canary {
+            self.candidates.push_front(canary);
         }
     }
 
@@ -143,7 +143,7 @@ impl Trial {
     }
 
     /// Sends candidates until one passes.
-    async fn find_witness(&mut self, sink: &mut impl Sink, route: &Route, timing: Timing) -> Option<Record> {
+    async fn find_canary(&mut self, sink: &mut impl Sink, route: &Route, timing: Timing) -> Option<Record> {
         for _ in 0..self.candidates.len().min(SAMPLE_MAX) {
             // A candidate may have waited for long, and `qsl` signs the time of sending.
             let record = render_again(route, &self.candidates.front()?.1).ok()?;
@@ -161,11 +161,11 @@ impl Trial {
     }
 }
 
-/// Returns whether each suspect fails alone in every round, while the witness passes between the rounds.
-async fn fail_in_turns(sink: &mut impl Sink, timing: Timing, witness: &Record, suspects: &[Record]) -> bool {
+/// Returns whether each suspect fails alone in every round, while the canary passes between the rounds.
+async fn fail_in_turns(sink: &mut impl Sink, timing: Timing, canary: &Record, suspects: &[Record]) -> bool {
     for (round, rejections) in ROUNDS.into_iter().enumerate() {
-        // The witness has just passed for the first time.
-        if round > 0 && timing.limit(sink.probe(slice::from_ref(witness))).await.is_err() {
+        // The canary has just passed for the first time.
+        if round > 0 && timing.limit(sink.probe(slice::from_ref(canary))).await.is_err() {
             return false;
         }
         for suspect in suspects.chunks(1).cycle().take(rejections.max(suspects.len())) {

@@ -130,8 +130,16 @@ impl Model {
                     }
                     self.sent.entry(event.seq).or_default().insert(event.bytes);
                 }
-                window
-                    .on_fates(first, vec![Fate::Decided { outcome: Code::EventApplied, height: 1 }; records]);
+                window.on_fates(
+                    first,
+                    vec![
+                        Fate::Decided {
+                            outcome: cybermesh_proto::Outcome::of(Code::EventApplied),
+                            height: 1
+                        };
+                        records
+                    ],
+                );
             }
 
             let Some(finished) = window.take_finished() else { return };

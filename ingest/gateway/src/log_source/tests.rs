@@ -103,7 +103,13 @@ impl Host {
         }
 
         for first in batches.into_iter().rev() {
-            window.on_fates(first, vec![Fate::Decided { outcome: Code::EventApplied, height: 1 }; 100]);
+            window.on_fates(
+                first,
+                vec![
+                    Fate::Decided { outcome: cybermesh_proto::Outcome::of(Code::EventApplied), height: 1 };
+                    100
+                ],
+            );
         }
         if let Some(finished) = window.take_finished() {
             for item in &finished.items {

@@ -7,7 +7,7 @@ use super::*;
 use crate::Settings;
 use crate::cursor::Origin;
 
-const DECIDED: Fate = Fate::Decided { outcome: Code::EventApplied, height: 1 };
+const DECIDED: Fate = Fate::Decided { outcome: cybermesh_proto::Outcome::of(Code::EventApplied), height: 1 };
 /// The policies only ignore this type, whose quota has 100 events.
 const FORGED: &str = "Udp.Alert.v1";
 const SETTINGS: &str = "network = 'n'\ntenant = 't'\n[[source]]\nfile = 'log'\nnumber = 1\neach = 'record.types'

@@ -307,3 +307,29 @@ fn changes_are_a_download_only_up_to_the_proven_number_of_rows() {
         assert_eq!(follower.is_downloading(), is_download);
     }
 }
+
+#[test]
+fn certified_rule_passes_no_check_of_admission() {
+    let (mut follower, mut chain) = at_first_height();
+    let rules = [("cidr", "0.0.0.0/0"), ("host", "*.example"), ("asn", "64496")].map(|(kind, value)| {
+        let subject = Subject { kind: Text::new(kind).unwrap(), value: Text::new(value).unwrap() };
+        RuleRow { subject, origin: Origin::Policy, priority: u16::MAX, ..rule("acme", 7) }
+    });
+    chain.decide(&rules, &[]);
+
+    let set = send(&mut follower, chain.round(1, 3)).unwrap();
+    assert!(rules.iter().all(|rule| set.rules.iter().any(|held| **held == *rule)));
+}
+
+#[test]
+fn certified_row_that_does_not_decode_refuses_the_round_and_the_rules_stay() {
+    let (mut follower, mut chain) = at_first_height();
+    let pb::StateRow { key, mut value } = row(&rule("acme", 7));
+    // The array gains a field.
+    value[0] += 1;
+    value.push(0);
+    chain.heights[2].insert(key, value);
+
+    assert_eq!(send(&mut follower, chain.round(1, 2)), Err(Code::StateProofRoot));
+    assert_eq!(numbers(&follower.set), ["1", "2", "3", "4"]);
+}

@@ -13,7 +13,7 @@ use cybermesh_api::pb;
 use cybermesh_model::rows::{Row, decode};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event::Bundle;
-use cybermesh_proto::{Class, Code, Refusal};
+use cybermesh_proto::{Code, Outcome, Refusal};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
@@ -34,14 +34,11 @@ const KEYS_MAX: usize = 200;
 /// A node's explanation is cut after 512 characters, because it goes into dead letters.
 const NOTE_CHARS_MAX: usize = 512;
 
-/// The outcome of an event and the height of its block.
-pub(super) type Outcome = (Code, u64);
-
 /// A node's unproven word about a bundle.
 #[derive(Default, Debug)]
 pub(super) struct Word {
-    /// The final outcomes, by the position of the event.
-    pub(super) outcomes: BTreeMap<usize, Outcome>,
+    /// The final outcomes with their heights, by the position of the event.
+    pub(super) outcomes: BTreeMap<usize, (Outcome, u64)>,
     pub(super) refusal: Option<Refusal>,
     /// The node may have pruned the outcomes of events that are not newer than this time.
     pub(super) outcomes_since_ms: u64,
@@ -67,7 +64,7 @@ impl Rows {
     pub(crate) fn get<R: Row>(&self, key: &[u8]) -> Result<Option<R>, ClientError> {
         let row = self.values.get(key).map(|value| decode(key, value)).transpose();
         row.map_err(|error| {
-            ClientError::invalid_reply("the cluster", Refusal::new(Code::ProtocolTooNew, error.to_string()))
+            ClientError::invalid_reply("the cluster", Refusal::new(Code::WireVersion, error.to_string()))
         })
     }
 }
@@ -246,7 +243,8 @@ impl Call {
         for pb::Applied { height, numbers, positions, outcomes } in reply.applied {
             for ((number, position), outcome) in numbers.into_iter().zip(positions).zip(outcomes) {
                 if let Some(open) = self.open.get_mut(&number)
-                    && let Some(outcome) = code_of(outcome).filter(|code| code.class() == Class::Final)
+                    && let Ok(outcome) = u16::try_from(outcome).map(Outcome)
+                    && outcome.is_final()
                     && (position as usize) < open.events
                 {
                     open.word.outcomes.insert(position as usize, (outcome, height));
@@ -276,15 +274,11 @@ impl Open {
 
 fn refusal_of(refused: &pb::Refused) -> Refusal {
     Refusal {
-        code: code_of(refused.code).unwrap_or(Code::ProtocolTooNew),
+        code: u16::try_from(refused.code).ok().and_then(Code::from_number).unwrap_or(Code::WireVersion),
         note: refused.note.chars().take(NOTE_CHARS_MAX).collect(),
         retry_after_ms: (refused.retry_after_ms > 0).then_some(refused.retry_after_ms),
         event: refused.event.and_then(|position| position.try_into().ok()),
     }
-}
-
-fn code_of(number: u32) -> Option<Code> {
-    u16::try_from(number).ok().and_then(Code::from_number)
 }
 
 #[cfg(test)]
@@ -332,8 +326,19 @@ mod tests {
 
         call.on_reply(pb::LoadReply { certified: 7, ..Default::default() });
         let word = own.try_recv().unwrap();
-        assert_eq!((word.outcomes[&1], word.outcomes_since_ms), ((Code::EventApplied, 7), 5));
+        assert_eq!((word.outcomes[&1], word.outcomes_since_ms), ((Outcome::of(Code::EventApplied), 7), 5));
         assert!(other.try_recv().is_err());
+    }
+
+    #[test]
+    fn unknown_outcome_answers_its_bundle_and_is_not_applied() {
+        let mut call = Call::default();
+        let mut answered = send(&mut call);
+        call.on_reply(applied(0, 0, 60_000, 7));
+        call.on_reply(applied(0, 1, 60_000, 7));
+
+        let outcome = answered.try_recv().unwrap().outcomes[&0].0;
+        assert_eq!((outcome.to_string().as_str(), outcome.is_applied()), ("60000", false));
     }
 
     #[test]
@@ -341,7 +346,7 @@ mod tests {
         let mut call = Call::default();
         let _answered = send(&mut call);
         let valid = u32::from(Code::EventApplied.number());
-        let not_final = u32::from(Code::MempoolFull.number());
+        let not_final = u32::from(Code::AuthnDenyRevoked.number());
 
         for (number, position) in [(0, 0), (0, 0), (0, 2), (0, u32::MAX), (1, 1), (u64::MAX, 1)] {
             call.on_reply(applied(number, position, valid, u64::MAX));
@@ -360,7 +365,7 @@ mod tests {
             pb::Refused { code: u32::MAX, note: "€".repeat(9000), event: Some(256), ..Default::default() };
         call.on_reply(pb::LoadReply { refused: vec![refused], ..Default::default() });
 
-        let expected = Refusal::new(Code::ProtocolTooNew, "€".repeat(NOTE_CHARS_MAX));
+        let expected = Refusal::new(Code::WireVersion, "€".repeat(NOTE_CHARS_MAX));
         assert_eq!(answered.try_recv().unwrap().refusal, Some(expected));
     }
 

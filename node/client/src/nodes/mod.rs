@@ -225,6 +225,6 @@ impl Nodes {
 /// Returns whether a refusal says nothing about the bundle.
 fn concerns_the_node(code: Code) -> bool {
     let family = code.name().split('.').next();
-    code == Code::AuthzDenyPermission
+    matches!(code, Code::AuthzDenyPermission | Code::WireVersion)
         || matches!(family, Some("node" | "api" | "batch" | "epoch" | "protocol"))
 }

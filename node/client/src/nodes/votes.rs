@@ -1,14 +1,14 @@
 //! Decides what has become of a bundle, from proven rows and from the words of nodes of which f may lie.
 //!
-//! The state stores a *mark*, the start of the event's ID, for each of a stream's newest 65,536 numbers
+//! The state stores a *mark*, the start of the event's ID, for at least a stream's newest 65,536 numbers
 //! (docs/reference/effects.md, §3). One node can therefore prove that an event has used its number. Every other answer
 //! needs several nodes that agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_model::rows::{CHUNK_SEQS, Chunk, GROUPS_KEPT, Marks, ProducerId, Stream, keys};
+use cybermesh_model::rows::{Chunk, Marks, ProducerId, Stream, keys};
 use cybermesh_proto::event::{Bundle, SignedEvent};
-use cybermesh_proto::{Code, Refusal};
+use cybermesh_proto::{Code, Outcome, Refusal};
 
 use super::link::{Rows, Word};
 use crate::ClientError;
@@ -21,13 +21,13 @@ pub enum Number {
     /// The event has used its number. Only the outcome and the height are the word of a node.
     Own {
         /// The outcome.
-        outcome: Code,
+        outcome: Outcome,
         /// The height of the block.
         height: u64,
     },
     /// Another event has used the number.
     Taken,
-    /// The number is used or closed, and older than the marks.
+    /// The number is closed, or used and older than the marks.
     Old,
 }
 
@@ -48,8 +48,8 @@ impl Delivery {
     pub(super) fn of_used(bundle: &Bundle, numbers: Vec<Number>, word: &Word) -> Self {
         for (position, (signed, number)) in bundle.events().iter().zip(&numbers).enumerate() {
             let event = signed.event();
-            let outcome = word.outcomes.get(&position).map(|(outcome, _)| *outcome);
-            let is_missing = matches!(outcome, None | Some(Code::EventSeqUsed | Code::EventSeqTaken));
+            let outcome = word.outcomes.get(&position).map(|(outcome, _)| outcome.code());
+            let is_missing = matches!(outcome, None | Some(Some(Code::EventSeqUsed | Code::EventSeqTaken)));
             let is_in_history = word.outcomes_since_ms == 0 || event.created_at_ms > word.outcomes_since_ms;
             if *number == Number::Old && is_missing && is_in_history {
                 let note = format!(
@@ -158,26 +158,21 @@ impl<'a> StreamRows<'a> {
         let mut numbers = Vec::new();
 
         for (first, events) in self.groups() {
-            let age = Marks::place(window.top).0.saturating_sub(Marks::place(first).0);
+            let is_newest = Marks::place(first).0 == Marks::place(window.top).0;
             let chunk: Option<Chunk> = rows.get(&self.chunk_key(first))?;
             let stored: Marks = rows.get(&self.marks_key(first))?.unwrap_or_default();
-            let marks = if age == 0 { &window.newest } else { &stored };
+            let marks = if is_newest { &window.newest } else { &stored };
 
             for signed in events {
                 let seq = signed.event().seq;
-                let has_bit =
-                    chunk.as_ref().is_some_and(|chunk| chunk.contains(seq.saturating_sub(1) % CHUNK_SEQS));
-                let unreported = (Code::EventSeqUsed, rows.decision.height.get());
+                let unreported = (Outcome::of(Code::EventSeqUsed), rows.decision.height.get());
                 let (outcome, height) = word.outcomes.get(&numbers.len()).copied().unwrap_or(unreported);
 
-                numbers.push(if seq >= window.low && !has_bit {
-                    Number::Unused
-                } else if age >= GROUPS_KEPT {
-                    Number::Old
-                } else if marks.users.get(Marks::place(seq).1) == Some(&Marks::of(signed.id())) {
-                    Number::Own { outcome, height }
-                } else {
-                    Number::Taken
+                numbers.push(match marks.users.get(Marks::place(seq).1) {
+                    _ if !window.is_used(seq, chunk.as_ref()) => Number::Unused,
+                    Some(mark) if *mark == Marks::of(signed.id()) => Number::Own { outcome, height },
+                    None | Some(0) => Number::Old,
+                    Some(_) => Number::Taken,
                 });
             }
         }
@@ -196,7 +191,7 @@ impl<'a> StreamRows<'a> {
     }
 
     fn chunk_key(&self, seq: u64) -> Vec<u8> {
-        keys::chunk(self.producer, self.stream, seq.saturating_sub(1) / CHUNK_SEQS)
+        keys::chunk(self.producer, self.stream, Chunk::place(seq).0)
     }
 }
 

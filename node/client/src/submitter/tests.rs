@@ -121,6 +121,11 @@ fn refusal_that_names_no_event_of_the_bundle_splits_it_the_second_time() {
 }
 
 #[test]
+fn bundle_is_sent_again_whole_after_a_full_window() {
+    assert_eq!(after_refusals(&[(); 2].map(|()| (0..6, Code::EventWindowFull, Some(1)))), [6]);
+}
+
+#[test]
 fn used_quota_leaves_a_bundle_whole() {
     assert_eq!(after_refusals(&[(); 2].map(|()| (0..6, Code::QuotaExceeded, Some(1)))), [6]);
 }

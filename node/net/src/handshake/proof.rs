@@ -5,7 +5,7 @@
 //! then read, so neither side closes the connection with unread data:
 //!
 //! ```text
-//! greeting   version u8 = 3 ‖ chain 32 ‖ oldest protocol u32 ‖ newest protocol u32 ‖ build 32
+//! greeting   version u8 = 1 ‖ chain 32 ‖ oldest protocol u32 ‖ newest protocol u32 ‖ build 32
 //! proof      code u16 ‖ length u16 ‖ signature       code 0: continue; any other: refused, length 0
 //! result     code u16                                code 0: accepted
 //! ```
@@ -30,7 +30,7 @@ use cybermesh_proto::{ChainId, Code, Digest};
 use crate::{Member, Program};
 
 /// The version of the handshake format.
-const VERSION: u8 = 3;
+const VERSION: u8 = 1;
 /// The length of a greeting. The name of the build fills its last 32 bytes, padded with zeros.
 pub(super) const GREETING_BYTES: usize = 73;
 /// The length of a hybrid signature. A longer signature is refused before it is read.
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn greeting_names_a_short_printable_build_and_is_refused_in_another_version() {
         let chain = ChainId(Digest::new([7; 32]));
-        let program = |build| Program { build, supported: Supported { min: 17, max: 19 } };
+        let program = |build| Program { build, supported: Supported { min: 1, max: 3 } };
         let hostile = program(format!("\x1b\n{}", "x".repeat(40)));
         let mut bytes: [u8; GREETING_BYTES] = greeting(chain, &hostile).try_into().unwrap();
         assert_eq!(parse_greeting(&bytes), Some((chain, program("x".repeat(30)))));

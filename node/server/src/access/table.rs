@@ -212,10 +212,11 @@ impl Grants {
             }
             let limits = match label {
                 Label::Common | Label::Tenant(_) | Label::Mixed => String::new(),
+                // The note omits the type, because a client with only `submit` can get it for another's event.
                 Label::Event { clearance, layer, device, .. } => {
-                    format!(" with clearance {clearance}, layer {layer} and device \"{device}\"")
+                    format!(" with this type, clearance {clearance}, layer {layer} and device \"{device}\"")
                 }
-                Label::Everything => " without a limit on clearance, layer or device".to_owned(),
+                Label::Everything => " without a limit on type, clearance, layer or device".to_owned(),
             };
             Refusal::new(Code::AuthzDenyLimits, format!("{missing} for tenant {}{limits}", label.tenant()))
         })

@@ -28,6 +28,7 @@ mod budget;
 mod chain;
 mod connection;
 mod heights;
+mod history;
 pub mod http;
 mod items;
 mod listener;

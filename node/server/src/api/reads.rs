@@ -168,7 +168,7 @@ impl ReadPool {
         self.await_first_certificate().await;
         let permit = self.permit(cost).await?;
         // The check follows the view, so the rights are never older than the data.
-        let chain = self.view();
+        let chain = CertifiedView::now(&self.engine);
         let checked = rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
         let view = ClientView { chain, rights: rights.clone(), checked };
         let done = tokio::task::spawn_blocking(move || {
@@ -186,7 +186,7 @@ impl ReadPool {
     ) -> Result<T, Status> {
         let turn = self.share(client, Cost::Rows).acquire_owned().await.map_err(|_| stopping())?;
         let permit = self.permit(Cost::Rows).await?;
-        let view = self.view();
+        let view = CertifiedView::now(&self.engine);
         let done = tokio::task::spawn_blocking(move || {
             let _permits = (turn, permit);
             read(&view)
@@ -235,14 +235,9 @@ impl ReadPool {
         self.shares.of((client, cost), permits)
     }
 
-    fn view(&self) -> CertifiedView {
-        let certified = *self.engine.certified.borrow();
-        CertifiedView { engine: self.engine.clone(), genesis: Arc::clone(&self.genesis), certified }
-    }
-
     /// Returns the status without reading the stores, so the call also works on a halted node.
     pub(super) fn local_status(&self) -> cybermesh_api::pb::Status {
-        self.view().local_status()
+        CertifiedView::now(&self.engine).local_status()
     }
 
     /// Returns `api.pruned` with the oldest kept height and its time.
@@ -267,7 +262,6 @@ impl ReadPool {
                 | StateError::Disk { .. }
                 | StateError::Damaged { .. }
                 | StateError::Mismatch { .. }
-                | StateError::Format { .. }
                 | StateError::TooNew { .. }
                 | StateError::Tree(_) => {
                     let refusal = Refusal::new(Code::NodeHalted, "a store is damaged");

@@ -158,6 +158,16 @@ impl pb::node_server::Node for Service {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
+    async fn records(&self, request: Request<pb::RecordsRequest>) -> RpcResult<pb::RecordsReply> {
+        let request = open(request, |wanted| format!("from height {}", wanted.from_height))?;
+        self.read(Cost::Block, request, ClientView::records).await
+    }
+
+    async fn tiles(&self, request: Request<pb::TilesRequest>) -> RpcResult<pb::TilesReply> {
+        let request = open(request, |wanted| format!("height {}", wanted.height))?;
+        self.read(Cost::Rows, request, ClientView::tiles).await
+    }
+
     async fn audit_leaves(
         &self,
         request: Request<pb::AuditLeavesRequest>,

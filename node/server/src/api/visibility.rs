@@ -7,6 +7,7 @@ use cybermesh_model::rows::Space;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::{BareEvent, SignedEvent};
+use cybermesh_proto::message::SignedRedrive;
 use cybermesh_proto::message::pb::control::v1::{AgentRecord, Reputation, RuleRecord};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
@@ -35,6 +36,7 @@ enum Owner {
         clearance: u32,
         layer: u32,
         device: String,
+        event_type: String,
     },
     /// A tenant's pending rules. A client also needs `events`, which the role `agent` lacks, so that it cannot enforce them.
     Pending(String),
@@ -64,8 +66,8 @@ impl Audience {
             Owner::Fixed(label) => *label,
             Owner::Snapshot => Label::Everything,
             Owner::Tenant(tenant) | Owner::Pending(tenant) => Label::Tenant(tenant),
-            Owner::Event { tenant, clearance, layer, device } => {
-                Label::Event { tenant, clearance: *clearance, layer: *layer, device }
+            Owner::Event { tenant, clearance, layer, device, event_type } => {
+                Label::Event { tenant, clearance: *clearance, layer: *layer, device, event_type }
             }
         }
     }
@@ -110,7 +112,9 @@ impl Audience {
     fn of_event(event: &BareEvent) -> Self {
         let event = event.event();
         let (tenant, device) = (event.tenant.clone(), event.device_id.clone());
-        let owner = Owner::Event { tenant, clearance: event.clearance, layer: event.layer, device };
+        let event_type = event.r#type.clone();
+        let owner =
+            Owner::Event { tenant, clearance: event.clearance, layer: event.layer, device, event_type };
         Self { permissions: &[Permission::Events], owner }
     }
 
@@ -238,8 +242,10 @@ impl Submitted {
     /// every submitter may send these.
     pub(super) fn of(item: Option<&Item>, grants: &Grants) -> Self {
         let Some(bundle) = item.and_then(Item::bundle) else {
-            let redriven = item.filter(|item| item.kind() == ItemKind::Redrive).and_then(Item::event);
-            return Self { owner: redriven.map_or(CHAIN, |event| Audience::of_event(&event)), place: None };
+            let redrive = item.filter(|item| item.kind() == ItemKind::Redrive);
+            let redrive = redrive.and_then(|item| SignedRedrive::decode(item.bytes()).ok());
+            let owner = redrive.map_or(CHAIN, |redrive| Audience::of_event(redrive.event()));
+            return Self { owner, place: None };
         };
         let events = bundle.events();
         let is_covered =
@@ -259,5 +265,26 @@ impl Submitted {
             Some((index, count)) if refusal.code == Code::AuthzDenyLimits => refusal.at_event(index, count),
             Some(_) | None => refusal,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_fixtures::events::{anomaly, signed, signed_redrive};
+    use cybermesh_fixtures::raw_events::producer;
+    use cybermesh_proto::message::pb::control::v1::Redrive;
+    use cybermesh_proto::message::pb::event::v1::Event;
+
+    use super::{Grants, ItemKind, Label, Submitted};
+
+    #[test]
+    fn inadmissible_redrive_gives_no_text_to_the_access_decision() {
+        let signer = producer();
+        let origin = signed(&Event { tenant: "a\nb".into(), ..anomaly(&signer, 1) }, &signer);
+        let item = ItemKind::Redrive
+            .item(signed_redrive(&Redrive { origin, ..Redrive::default() }, &signer))
+            .unwrap();
+        assert!(item.event().is_some());
+        assert!(matches!(Submitted::of(Some(&item), &Grants::default()).label(), Label::Common));
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The format version that this code writes.
-pub(super) const VERSION: u16 = 2;
+pub(super) const VERSION: u16 = 1;
 /// A text is cut to 256 bytes, because clients control it. The name of a principal always fits.
 const TEXT_BYTES_MAX: usize = cybermesh_proto::access::PRINCIPAL_BYTES_MAX;
 /// A line is shorter than 8 KiB: four texts that escaping can double, 64 peaks, and the fixed fields.

@@ -264,7 +264,7 @@ mod tests {
     fn start_removes_a_torn_line_of_any_length() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit");
-        append(&path, b"{\"version\":2");
+        append(&path, b"{\"version\":1");
         for torn in [0, 1, 300, 8191, 8192, 50_000] {
             Log::open(&path, Rotation::NEVER).unwrap().add(&[Record::default()]).unwrap();
             append(&path, &vec![0; torn]);

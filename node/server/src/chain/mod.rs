@@ -10,8 +10,6 @@
 mod outbound;
 mod proofs;
 
-use std::sync::Arc;
-
 use cybermesh_engine::{CertifiedHead, EngineHandle};
 use cybermesh_proto::wire::{Wire, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
@@ -24,16 +22,14 @@ pub(crate) use outbound::{BlockReader, ProvenRecord};
 /// A view of the stores at the height that was the newest certified height when the view was created.
 pub(crate) struct CertifiedView {
     pub(crate) engine: EngineHandle,
-    pub(crate) genesis: Arc<[u8]>,
     pub(crate) certified: CertifiedHead,
 }
 
 impl CertifiedView {
-    /// Creates a view at the newest certified height. This view lacks the genesis bytes, so it cannot build
-    /// receipts.
+    /// Creates a view at the newest certified height.
     pub(crate) fn now(engine: &EngineHandle) -> Self {
         let certified = *engine.certified.borrow();
-        Self { engine: engine.clone(), genesis: Arc::default(), certified }
+        Self { engine: engine.clone(), certified }
     }
 
     /// Resolves a requested height, where 0 means the newest certified height. An uncertified height is an

@@ -37,6 +37,8 @@ pub(crate) struct BlockReader<'a> {
     entries: Vec<ItemEntry>,
     /// The transactions of the batch that was used last.
     batch: Vec<Transaction>,
+    /// The tree of the leaves, which the first proof builds.
+    tree: Option<BlockTree>,
 }
 
 impl<'a> BlockReader<'a> {
@@ -46,11 +48,15 @@ impl<'a> BlockReader<'a> {
         decided_at_ms: u64,
     ) -> Result<Self, ReadError> {
         let leaves = view.engine.state.outbox(height)?;
-        Ok(Self { view, height, decided_at_ms, leaves, entries: Vec::new(), batch: Vec::new() })
+        Ok(Self { view, height, decided_at_ms, leaves, entries: Vec::new(), batch: Vec::new(), tree: None })
     }
 
     pub(crate) const fn leaf_count(&self) -> usize {
         self.leaves.len()
+    }
+
+    pub(crate) fn topic(&self, index: usize) -> u16 {
+        self.leaves[index].row.topic
     }
 
     pub(crate) fn transaction_count(&mut self) -> Result<usize, ReadError> {
@@ -91,23 +97,34 @@ impl<'a> BlockReader<'a> {
         bytes_max: usize,
         is_wanted: impl Fn(&OutboundRow) -> bool,
     ) -> Result<Vec<ProvenRecord>, ReadError> {
-        let hashes: Vec<_> = self.leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
-        let (tree, height) = (BlockTree::of_hashes(&hashes), self.height);
         let (mut records, mut bytes) = (Vec::new(), 0);
         for index in first..self.leaves.len() {
             if bytes >= bytes_max || !is_wanted(&self.leaves[index].row) {
                 continue;
             }
-            let missing = || missing_data(format!("outbound leaf {index} of height {height}"));
             let (leaf, item) = self.leaf(index)?;
-            let path = path_bytes(&tree.path(index).ok_or_else(missing)?);
-            let proven = ControlRecord { leaf: Some(leaf), height: height.get(), index: index as u64, path };
-            let record = proven.encode_to_vec();
-            bytes += record.len();
-            let leaf = proven.leaf.ok_or_else(missing)?;
-            records.push(ProvenRecord { topic: self.leaves[index].row.topic, leaf, record, item });
+            let sent = self.prove(index, leaf, item)?;
+            bytes += sent.record.len();
+            records.push(sent);
         }
         Ok(records)
+    }
+
+    /// Adds the proof to the result of [`Self::leaf`].
+    pub(crate) fn prove(
+        &mut self,
+        index: usize,
+        leaf: Leaf,
+        item: Option<Transaction>,
+    ) -> Result<ProvenRecord, ReadError> {
+        let height = self.height;
+        let missing = || missing_data(format!("outbound leaf {index} of height {height}"));
+        let hashes = self.leaves.iter().map(|leaf| leaf.row.leaf_hash);
+        let tree = self.tree.get_or_insert_with(|| BlockTree::of_hashes(&Vec::from_iter(hashes)));
+        let path = path_bytes(&tree.path(index).ok_or_else(missing)?);
+        let proven = ControlRecord { leaf: Some(leaf), height: height.get(), index: index as u64, path };
+        let record = proven.encode_to_vec();
+        Ok(ProvenRecord { topic: self.topic(index), leaf: proven.leaf.ok_or_else(missing)?, record, item })
     }
 }
 

@@ -7,7 +7,7 @@
 use cybermesh_proto::consensus::{Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt};
-use cybermesh_proto::wire::{Blob, List, encode_canonical};
+use cybermesh_proto::wire::{List, encode_canonical};
 use cybermesh_proto::{Epoch, Height, ItemId};
 use cybermesh_state::store::Transaction;
 use cybermesh_state::{ItemPosition, StateError};
@@ -123,8 +123,7 @@ impl CertifiedView {
         };
         let receipt = Receipt {
             version: Receipt::VERSION,
-            genesis: Blob::new(self.genesis.to_vec())
-                .ok_or_else(|| missing_data("a genesis within the size limit"))?,
+            head: self.engine.genesis.head().clone(),
             epoch_changes: self.epoch_changes_below(top)?,
             leaf: proof.leaf,
             path: proof.path,

@@ -5,7 +5,9 @@ use std::fs::read_to_string;
 
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::rows::{Row, SCOPES_MAX, Space, TicketRow, decode, keys, read};
+use cybermesh_model::rows::{
+    GROUPS_KEPT, Row, SCOPES_MAX, STREAMS_MAX, Space, TicketRow, decode, keys, read,
+};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Genesis;
@@ -21,8 +23,6 @@ const ROW_BYTES: u64 = 200;
 /// One unit of `rules_max` allows 17 rows: 4.25 rules, a pending rule, an offer, a budget and a marker, each with its
 /// expiry.
 const ROWS_PER_RULE: u64 = 17;
-/// Each of the 64 streams of a key has up to 2,048 rows of marks and 257 of used sequence numbers.
-const ROWS_PER_KEY: u64 = 64 * (2048 + 257);
 /// A path with rules has a subtree, which counts as two rows, a row in its tenant's list, and a kill switch with expiry.
 const ROWS_PER_PATH: u64 = 5;
 /// An agent has four rows for its key, its own row, its record and its deadline.
@@ -71,11 +71,14 @@ impl TreeLimits {
     }
 
     /// Returns the bytes of the largest tree. The scope `*` has rules, too.
+    ///
+    /// Full bitmaps beyond `chunks_max` are left out: they take 120 bytes for each event a second, by default.
     fn bytes(&self) -> u64 {
-        let Parameters { scores_max, rules_max, redrives_max, .. } = self.parameters;
+        let Parameters { scores_max, rules_max, redrives_max, chunks_max, .. } = self.parameters;
         let scores = scores_max.saturating_mul(self.tenants);
         let rules = (rules_max * ROWS_PER_RULE).saturating_mul(self.tenants + 1);
-        let events = redrives_max.saturating_mul(self.tenants).saturating_add(self.keys * ROWS_PER_KEY);
+        let rows_per_key = u64::from(STREAMS_MAX) * (GROUPS_KEPT + chunks_max + 1);
+        let events = redrives_max.saturating_mul(self.tenants).saturating_add(self.keys * rows_per_key);
         let fleet = SCOPES_MAX * ROWS_PER_PATH * self.tenants + self.agents * ROWS_PER_AGENT;
         scores.saturating_add(rules).saturating_add(events).saturating_add(fleet).saturating_mul(ROW_BYTES)
     }
@@ -90,7 +93,7 @@ impl TreeLimits {
         if needed <= available {
             return Check::passed("memory", seen);
         }
-        Check::warning("memory", seen, "add memory, or lower the parameters scores_max and rules_max", MEMORY)
+        Check::warning("memory", seen, "add memory, or lower scores_max, rules_max or chunks_max", MEMORY)
     }
 }
 
@@ -139,16 +142,16 @@ mod tests {
             TreeLimits { parameters, tenants, keys: 2, agents: 0 }.check(128 << 20, 4 << 30)
         };
         let one = check(1, 1_000_000);
-        assert_eq!(one.seen, "with all tenants at their limits the node needs 1564 MiB, and it has 4096 MiB");
+        assert_eq!(one.seen, "with all tenants at their limits the node needs 1657 MiB, and it has 4096 MiB");
         assert_eq!(one.state, Severity::Ok);
-        assert_eq!(check(7, 1_000_000).state, Severity::Warning);
-        assert_eq!(check(7, 100_000).state, Severity::Ok);
+        assert_eq!(check(6, 1_000_000).state, Severity::Warning);
+        assert_eq!(check(6, 100_000).state, Severity::Ok);
     }
 
     #[test]
     fn agents_need_far_less_memory_than_as_many_producers() {
         let state = |keys, agents| {
-            TreeLimits { parameters: Parameters::default(), tenants: 1, keys, agents }.check(0, 2 << 30).state
+            TreeLimits { parameters: Parameters::default(), tenants: 1, keys, agents }.check(0, 3 << 30).state
         };
         assert_eq!([state(2, 1000), state(1002, 0)], [Severity::Ok, Severity::Warning]);
     }

@@ -1,12 +1,12 @@
 //! Cards: the public files from which a chain is made, so that no private key leaves its machine.
 //!
-//! A card is JSON with a node's name, network, address and public keys. Each of the four validator keys signs all of
+//! A card is JSON with a node's name, network, address and public keys. Each of the three validator keys signs all of
 //! it. The TLS key signs a certificate request that names the validator's kid. A card thus proves that one party has
-//! all five keys, but not who that party is.
+//! all four keys, but not who that party is.
 //!
 //! ```text
-//!   FOLDER/public/genesis.cbor     every machine gets this folder, which has no secret
-//!   FOLDER/public/ca.crt           the CA; the genesis has the hash of this file as its nonce
+//!   FOLDER/public/genesis.cbor     every machine gets this folder, which has no private key
+//!   FOLDER/public/ca.crt           the CA; the nonce of the genesis ends with a hash of this file
 //!   FOLDER/public/NAME.card        the card of each node
 //!   FOLDER/public/NAME.tls.crt     the certificate for the TLS key of that card
 //! ```
@@ -39,7 +39,7 @@ use super::plan::{ClusterPlan, KeyProtection, NodePlan, ProducerPlan};
 
 /// The part of a cluster's folder that every machine gets.
 pub const PUBLIC: &str = "public";
-/// A card may have 64 KiB. Its keys and signatures take 19 KB.
+/// A card may have 64 KiB. Its keys and signatures take 12 KB.
 const CARD_BYTES_MAX: usize = 64 * 1024;
 const VERSION: u32 = 1;
 
@@ -226,8 +226,8 @@ pub fn combine_cards(
 fn check_distinct<'a>(cards: impl IntoIterator<Item = &'a Card>) -> Result<(), SetupError> {
     let mut owners = BTreeMap::new();
     for card in cards {
-        let Validator { ed25519, ml_dsa_65, ml_dsa_44, libp2p, .. } = &card.validator;
-        let keys: [&[u8]; 5] = [&ed25519.0, &ml_dsa_65.0, &ml_dsa_44.0, &libp2p.0, card.tls_key.der_bytes()];
+        let Validator { ed25519, ml_dsa_65, libp2p, .. } = &card.validator;
+        let keys: [&[u8]; 4] = [&ed25519.0, &ml_dsa_65.0, &libp2p.0, card.tls_key.der_bytes()];
         let places = [("the name", card.node.name.as_bytes()), ("the address", card.node.address.as_bytes())];
         let host = card.host.as_ref().map(|host| ("the host", host.as_bytes()));
         for claim in places.into_iter().chain(host).chain(keys.map(|key| ("a key", key))) {

@@ -138,7 +138,7 @@ pub(super) fn found_chain(
         for ClientPlan { name, .. } in &plan.clients {
             authority.issue(&folder.join(name).join(CLIENT), name, &[])?;
         }
-        (nonce_of(authority.certificate.as_bytes()), Some(authority))
+        (bind_authority(new_nonce()?, authority.certificate.as_bytes()), Some(authority))
     } else {
         (Fixed(new_nonce()?), None)
     };
@@ -149,9 +149,12 @@ pub(super) fn found_chain(
     Ok((genesis, authority))
 }
 
-/// Returns the nonce of a chain with this new CA. The CA decides who is `cert:client`, so the genesis hash must cover it.
-pub(super) fn nonce_of(certificate: &[u8]) -> Fixed<32> {
-    Fixed(*sha256(&[certificate]).as_bytes())
+/// Replaces the second half of a nonce with a hash of the CA. The CA decides who is `cert:client`, so the genesis hash
+/// must cover it. The first half stays random, because the nonce salts that hash and the CA's certificate is public.
+pub(super) fn bind_authority(mut nonce: [u8; 32], certificate: &[u8]) -> Fixed<32> {
+    let (salt, binding) = nonce.split_at_mut(16);
+    binding.copy_from_slice(&sha256(&[&*salt, certificate]).as_bytes()[..16]);
+    Fixed(nonce)
 }
 
 fn genesis(

@@ -22,10 +22,9 @@ use zeroize::Zeroizing;
 
 use super::authority::PEM_BYTES_MAX;
 use super::card::{Card, refused};
-use super::cluster::nonce_of;
+use super::cluster::bind_authority;
 use super::layout::{self, CONFIG, GENESIS, KEY, Readers, TLS, UNUSED};
 use super::make::{HomePlan, in_new_folder, write_home};
-use super::open::check_protocol_version;
 use super::open_keys::open_keys;
 use super::plan::KeyProtection;
 
@@ -58,9 +57,7 @@ pub fn public_genesis(public: &Path, chain: ChainId) -> Result<TrustedGenesis, S
         ),
         _ => SetupError { what, refusal },
     };
-    let genesis =
-        TrustedGenesis::open(&layout::read(&file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(refused)?;
-    check_protocol_version(genesis.genesis().protocol_version).map(|()| genesis)
+    TrustedGenesis::open(&layout::read(&file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(refused)
 }
 
 /// Checks the public folder against the keys of a home, and completes the home. The function calls `protection` only
@@ -176,7 +173,8 @@ fn install_certificate(home: &Path, plan: &InstallPlan<'_>, certificate: PathBuf
     let own = TlsSettings::in_directory(&home.join(TLS));
     let sent = TlsSettings { certificate, key: own.key, ..TlsSettings::in_directory(plan.public) };
     let authority = layout::read(&sent.authority, PEM_BYTES_MAX)?;
-    if nonce_of(&authority) != plan.genesis.genesis().nonce {
+    let nonce = plan.genesis.genesis().nonce;
+    if bind_authority(nonce.0, &authority) != nonce {
         let what = format!("{} is not the CA of this genesis", sent.authority.display());
         return Err(SetupError::new(Code::GenesisOther, what, "the file was altered or exchanged"));
     }

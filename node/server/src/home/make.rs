@@ -13,7 +13,7 @@ use cybermesh_service::SetupError;
 use cybermesh_service::tls::TlsSettings;
 
 use super::layout::{self, CONFIG, Data, GENESIS, KEY, Readers, TLS};
-use super::open::{check_protocol_version, peer_key};
+use super::open::peer_key;
 use super::plan::{KeyProtection, NodePlan};
 use super::{open_keys, stores};
 use crate::config::{Config, file_text};
@@ -43,7 +43,6 @@ pub fn make_joining(
     let refused =
         |refusal| SetupError { what: "the genesis is not valid for the chain to join".into(), refusal };
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
-    check_protocol_version(genesis.genesis().protocol_version)?;
     for (name, _) in plan.peers.iter().filter(|(name, _)| *name != plan.node.name) {
         peer_key(&genesis, name)?;
     }

@@ -8,7 +8,6 @@ use cybermesh_proto::consensus::{Validator, check_quorum};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
-use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Code, Digest, Refusal};
 use cybermesh_service::SetupError;
@@ -122,13 +121,14 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
     let bytes = layout::read(&path, GENESIS_BYTES_MAX)?;
     let refused = |refusal: Refusal| {
         let what = match refusal.code {
-            Code::ProtocolTooNew => format!("upgrade needed: {} is too new for this program", path.display()),
+            Code::ProtocolTooNew | Code::WireVersion => {
+                format!("upgrade needed: {} is too new for this program", path.display())
+            }
             _ => format!("{} is not the genesis that this node trusts", path.display()),
         };
         SetupError { what, refusal }
     };
     let genesis = TrustedGenesis::open(&bytes, trusted, &Fast).map_err(refused)?;
-    check_protocol_version(genesis.genesis().protocol_version)?;
     if let Some(quorum) = config.chain.quorum {
         let configured = usize::try_from(quorum.get()).unwrap_or(usize::MAX);
         check_quorum(genesis.genesis().validators.n(), configured)
@@ -144,17 +144,6 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
         ));
     }
     Ok(genesis)
-}
-
-/// Refuses to begin a chain under a protocol version that this program cannot run.
-pub(super) fn check_protocol_version(version: u32) -> Result<(), SetupError> {
-    let supported = Supported::by_this_program();
-    if supported.contains(version) {
-        return Ok(());
-    }
-    let what = format!("the chain has protocol version {version}, but this program supports {supported}");
-    let code = if version > supported.max { Code::ProtocolTooNew } else { Code::ConfigHome };
-    Err(SetupError::new(code, what, "use a release that supports the chain's version"))
 }
 
 /// Reads a secret from the first line of a file.

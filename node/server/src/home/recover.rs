@@ -15,6 +15,7 @@ use cybermesh_model::view::{Row, ViewError};
 use cybermesh_proto::consensus::{Decision, ValidatorSet};
 use cybermesh_proto::genesis::{AdministratorSet, Genesis, Limits, TrustedGenesis};
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
+use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::wire::{Fixed, List, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Digest, TimeUs};
 use cybermesh_service::SetupError;
@@ -24,7 +25,6 @@ use cybermesh_state::{InitialLoader, MemoryBudget, Owner, PayloadStore, RecordFi
 use super::cluster::{invalid_genesis, new_nonce};
 use super::encryption;
 use super::layout::{self, CONFIG, Data, GENESIS};
-use super::open::check_protocol_version;
 use super::stores::{self, LostStoreMarker};
 use crate::config::Config;
 use crate::snapshot::SnapshotFile;
@@ -42,7 +42,8 @@ pub fn continued_genesis(
 ) -> Result<TrustedGenesis, SetupError> {
     let mut file = SnapshotFile::open(snapshot, old)?;
     let protocol_version = file.head().decision().next_protocol_version;
-    check_protocol_version(protocol_version)?;
+    check_not_too_new(protocol_version)
+        .map_err(|refusal| SetupError { what: "this program cannot continue the chain".into(), refusal })?;
     let present = file.head().committee().set.clone();
     let validators = validators.unwrap_or_else(|| present.clone());
     let joining = validators.iter().filter(|one| present.iter().all(|known| known != *one));
@@ -103,7 +104,6 @@ pub fn install_continued(
     snapshot: &Path,
     progress: OnProgress<'_>,
 ) -> Result<Installed, SetupError> {
-    check_protocol_version(genesis.genesis().protocol_version)?;
     layout::check_owner(home)?;
     encryption::require(home, &Config::load(&home.join(CONFIG), &[])?)?;
     // The first pass ensures that a bad file changes nothing in the home.

@@ -347,11 +347,6 @@ pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupEr
                 error.to_string(),
             );
         }
-        StateError::Format { .. } => {
-            let remedy = "run the version that wrote it, or move data/state and data/payload away, and the node \
-                          fetches a snapshot from the others";
-            (format!("{path} is of another version"), format!("{error}; {remedy}"))
-        }
         StateError::Missing { .. } => (format!("{path} contains no store"), remedy.to_owned()),
         _ => (format!("{path} cannot be opened"), error.to_string()),
     };

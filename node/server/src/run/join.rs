@@ -264,7 +264,9 @@ impl<'a> Attempt<'a> {
                 let bytes = encode_canonical(&request).into();
                 joiner.network.send(Destination::Peer(peer), Kind::SnapshotRequest, bytes);
             }
-            Effect::Penalize(_, refusal) if refusal.code == Code::ProtocolTooNew => {
+            Effect::Penalize(_, refusal)
+                if matches!(refusal.code, Code::ProtocolTooNew | Code::WireVersion) =>
+            {
                 tracing::warn!(event = "join_too_new", %refusal);
                 self.too_new += 1;
             }

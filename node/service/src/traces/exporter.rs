@@ -1,15 +1,14 @@
 //! Queues spans, and posts them to the collector. A request is never repeated, so an outage costs no memory.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::otlp::{self, KeyValue, Span};
 use super::settings::Settings;
-use crate::credentials::certificates;
+use crate::credentials::{certificates, http_client};
 
 /// The queue holds 8,192 spans in about 6 MiB. That is one interval of 50 tenants at their limit.
 pub(super) const QUEUE_SPANS_MAX: usize = 8192;
@@ -37,25 +36,14 @@ pub(super) struct Exporter {
 impl Exporter {
     /// Reads the authorities, and registers the metric.
     pub(super) fn new(settings: Settings, registry: &Registry) -> Result<Self, String> {
-        let roots = match &settings.certificate {
-            Some(file) => certificates(file)?,
-            None if settings.url.scheme_str() == Some("https") => {
-                rustls_native_certs::load_native_certs().certs
-            }
-            None => Vec::new(),
-        };
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::from(roots.iter().map(|root| Certificate::from_der(root).to_owned())))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
-        // A redirect or a proxy would get the token in the headers.
-        let config = Agent::config_builder().tls_config(tls.build()).max_redirects(0).proxy(None);
+        let roots = settings.certificate.as_deref().map(certificates).transpose()?;
         let options =
             Opts::new("cybermesh_spans_total", "Spans that the collector accepted, or that were dropped.");
         let spans = IntCounterVec::new(options, &["result"]).map_err(|error| error.to_string())?;
         registry.register(Box::new(spans.clone())).map_err(|error| error.to_string())?;
         Ok(Self {
             settings,
-            client: config.build().into(),
+            client: http_client(roots),
             queue: Mutex::default(),
             logged: Mutex::default(),
             exported: spans.with_label_values(&["exported"]),

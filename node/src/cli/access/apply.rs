@@ -19,7 +19,7 @@ use cybermesh_service::time::ms_from_rfc3339;
 use cybermesh_service::{Failure, files};
 use serde::{Deserialize, Deserializer};
 
-use super::grant::{parse_clearance, parse_name, parse_permission, parse_tenant, text};
+use super::grant::{parse_clearance, parse_name, parse_permission, parse_tenant, read_types, text};
 use super::rights::{ProvenRights, limited, parents, parse_principal, principal_change};
 use crate::cli::gov::Signing;
 use crate::cli::nodes::as_of;
@@ -60,6 +60,8 @@ struct GrantEntry {
     layer: Option<u32>,
     #[serde(default, deserialize_with = "not_null")]
     device: Option<String>,
+    #[serde(default, deserialize_with = "not_null")]
+    types: Option<Vec<String>>,
     /// A lifetime would change the grant on every run, so the file names a time.
     #[serde(default, deserialize_with = "not_null")]
     expires: Option<String>,
@@ -174,6 +176,12 @@ impl Wanted {
 
 impl GrantEntry {
     fn read(&self, principal: &str) -> Result<Grant, Failure> {
+        // An empty list looks like no type, but a transaction reads it as all types.
+        if self.types.as_ref().is_some_and(Vec::is_empty) {
+            let what = format!("a grant of {principal} has an empty list of types");
+            return Err(Failure::usage(what, "name a type, or leave `types` out to cover all types"));
+        }
+
         let expires = self.expires.as_deref().map(|time| parsed(principal, "expiry", time, parse_expiry));
         let device = self.device.as_deref().map(|device| text(&format!("device in {principal}"), device));
         Ok(Grant {
@@ -188,6 +196,7 @@ impl GrantEntry {
             layer: self.layer,
             device: device.transpose()?,
             expires_ms: expires.transpose()?,
+            types: read_types(&format!("a grant of {principal}"), self.types.as_deref().unwrap_or_default())?,
         })
     }
 }
@@ -241,6 +250,7 @@ mod tests {
             grants[2]
                 .starts_with("viewer of tenant acme, clearance 0, layer 3, device cam-7, until 2027-01-31")
         );
+        assert_eq!(grants[3], "viewer of tenant acme, clearance 0, type Anomaly.Found.v1, type Login.*");
     }
 
     #[test]
@@ -250,6 +260,9 @@ mod tests {
             (grant("devise: cam-7"), "devise"),
             (grant("device: ''"), "invalid device"),
             (grant("device: "), "no value"),
+            (grant("types: "), "no value"),
+            (grant("types: []"), "empty list of types"),
+            (grant("types: [login]"), "invalid type"),
             (grant("expires: 30d"), "invalid expiry"),
             (grant("expires: 1970-01-01T00:00:00Z"), "invalid expiry"),
             (grant("clearance: -1"), "invalid clearance"),

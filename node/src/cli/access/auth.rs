@@ -62,7 +62,7 @@ pub(in crate::cli) struct Register {
     grant: GrantArgs,
     /// Also make and register a key with which the client signs findings of --tenant. That is a second change,
     /// which only `gov propose revoke-key` ends.
-    #[arg(long, conflicts_with_all = ["proposal", "ttl", "layer", "device"])]
+    #[arg(long, conflicts_with_all = ["proposal", "ttl", "layer", "device", "types"])]
     signs: bool,
     /// Put that key into these groups, such as sshd,suricata. A ready policy acts only for the keys in the group of its preset.
     #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', requires = "signs", value_parser = super::parse_name)]

@@ -39,6 +39,9 @@ pub(in crate::cli) struct Check {
     /// Device of the event. By default, the event names no device.
     #[arg(long, requires = "tenant")]
     device: Option<String>,
+    /// Type of the event, such as Login.Fail.v1. The default is a type that no grant names.
+    #[arg(long = "type", value_name = "TYPE", requires = "tenant")]
+    event_type: Option<String>,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -108,6 +111,7 @@ impl Check {
                 clearance: self.clearance.unwrap_or_default(),
                 layer: self.layer.unwrap_or_default(),
                 device: self.device.as_deref().unwrap_or_default(),
+                event_type: self.event_type.as_deref().unwrap_or_default(),
             },
             Permission::Rules => Label::Tenant(tenant),
             Permission::Chain | Permission::Node => Label::Common,

@@ -1,13 +1,16 @@
 //! The options that describe a grant.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
-use cybermesh_proto::access::{ALL_TENANTS, Grant, Permission, is_short_name};
+use cybermesh_proto::access::{ALL_TENANTS, Grant, GrantTypes, Permission, is_short_name};
+use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::scope::is_tenant;
 use cybermesh_proto::wire::Text;
 use cybermesh_service::Failure;
 use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
 
-use super::rights::{ProvenRights, unknown_role};
+use super::rights::{ProvenRights, limited, unknown_role};
 
 #[derive(Args)]
 pub(super) struct GrantArgs {
@@ -26,6 +29,10 @@ pub(super) struct GrantArgs {
     /// Cover only the events of this device.
     #[arg(long)]
     device: Option<String>,
+    /// Cover only the events of this type (repeatable): a full name or `Entity.*`. The default is all types.
+    /// A new grant replaces the one with the same role, tenant and device, so name all its types again.
+    #[arg(long = "type", value_name = "TYPE")]
+    types: Vec<String>,
     /// Lifetime of the grant, such as 30m, 12h or 7d. By default, the grant does not expire.
     #[arg(long, value_parser = duration_ms)]
     ttl: Option<u64>,
@@ -44,8 +51,22 @@ impl GrantArgs {
             layer: self.layer,
             device: self.device.as_deref().map(|device| text("--device", device)).transpose()?,
             expires_ms: self.ttl.map(|ttl| now_ms().saturating_add(ttl)),
+            types: read_types("the grant", &self.types)?,
         })
     }
+}
+
+/// Checks and sorts the patterns of event types. An error names `owner` as their place.
+pub(super) fn read_types(owner: &str, patterns: &[String]) -> Result<GrantTypes, Failure> {
+    let mut types = Vec::new();
+    for pattern in BTreeSet::from_iter(patterns) {
+        if !is_type_pattern(pattern) {
+            let what = format!("invalid type {pattern:?} in {owner}");
+            return Err(Failure::usage(what, "write a type such as Login.Fail.v1, or `Login.*`"));
+        }
+        types.push(text("type", pattern)?);
+    }
+    limited(owner, "types", types)
 }
 
 /// Refuses an empty text, because a transaction reads an empty device as all devices.

@@ -1,8 +1,9 @@
-//! `cybermesh audit`: shows, exports and verifies the chain's audit log and the logs of the nodes.
+//! `cybermesh audit`: follows the history, and shows, exports and verifies the chain's audit log and the logs of the nodes.
 //!
 //! Every command names each log that it could not read in full, and then exits with an error code.
 
 mod export;
+mod follow;
 mod notes;
 mod ocsf;
 mod sources;
@@ -14,12 +15,17 @@ use clap::{Args, Subcommand};
 use cybermesh_server::audit::Record;
 use cybermesh_service::Failure;
 
-use super::output::{Answer, plural};
+use super::output::{Answer, Format, plural};
 use notes::plain;
 use sources::{CHAIN, Selection};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
+    /// Keep the chain's history in a folder, and notice if it is ever rewritten.
+    ///
+    /// The command checks that each decision continues the last, and compares all nodes with the folder. On a fork it
+    /// keeps the evidence, and exits with code 6. It may be interrupted at any time.
+    Follow(follow::Follow),
     /// Show the newest logins, decisions and changes.
     List(List),
     /// Write the logs as JSON, CSV or OCSF.
@@ -42,8 +48,9 @@ pub(super) struct List {
     selection: Selection,
 }
 
-pub(super) fn run(command: &Command) -> Result<Answer, Failure> {
+pub(super) fn run(command: &Command, format: Format) -> Result<Answer, Failure> {
     match command {
+        Command::Follow(arguments) => follow::run(arguments, format),
         Command::List(arguments) => list(arguments),
         Command::Export(arguments) => export::run(arguments),
         Command::Verify(arguments) => verify::run(arguments),

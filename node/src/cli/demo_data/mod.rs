@@ -16,7 +16,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{RegisterKey, Role, SetPolicy};
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Code, ItemId};
+use cybermesh_proto::{Code, ItemId, Outcome};
 use cybermesh_server::home::{KeyProtection, new_keys};
 use cybermesh_service::Failure;
 use futures::future::try_join_all;
@@ -125,7 +125,7 @@ async fn report(cluster: &Cluster) -> Result<Vec<(ItemId, String)>, Failure> {
         verdicts.extend(ids.last().copied().zip(verdict));
     }
     let outcomes = client.outcomes(ids.iter().copied(), TIMEOUT).await;
-    match ids.iter().find(|id| outcomes.get(id) != Some(&Ok(Code::EventApplied))) {
+    match ids.iter().find(|id| outcomes.get(id) != Some(&Ok(Outcome::of(Code::EventApplied)))) {
         Some(id) => Err(failed(&format!("event {id} was not applied: {:?}", outcomes.get(id)))),
         None => Ok(verdicts),
     }

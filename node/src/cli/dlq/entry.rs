@@ -12,7 +12,7 @@ use cybermesh_ingest::dead_file::DeadFile;
 use cybermesh_ingest::dlq_entry::{DlqEntry, INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
 use cybermesh_ingest::kafka::{Connection, KafkaError, TopicPartition, read_at, scan};
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::{Code, ItemId};
+use cybermesh_proto::{ItemId, Outcome};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 
@@ -187,7 +187,7 @@ impl Queues {
     pub(super) fn outcomes(
         &self,
         events: impl Iterator<Item = ItemId>,
-    ) -> Result<BTreeMap<ItemId, Code>, Failure> {
+    ) -> Result<BTreeMap<ItemId, Outcome>, Failure> {
         let mut events = events.peekable();
         if events.peek().is_none() {
             return Ok(BTreeMap::new());

@@ -20,7 +20,7 @@ use cybermesh_ingest::dead_file::DeadFile;
 use cybermesh_ingest::dlq_entry::{DlqEntry, REJECTED_TOPIC, Source};
 use cybermesh_ingest::kafka::{is_embedded, purge};
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::{Code, ItemId};
+use cybermesh_proto::{Code, ItemId, Outcome};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
@@ -149,9 +149,11 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
             (event.id().to_string(), format!("{} {}{more}", fields.entity_kind, fields.entity_value))
         });
         let now = match (event, &outcomes) {
-            (None, _) => "no event",
-            (Some(_), Err(_)) => "unknown",
-            (Some(event), Ok(outcomes)) => outcomes.get(&event.id()).map_or("none known", |code| code.name()),
+            (None, _) => "no event".to_owned(),
+            (Some(_), Err(_)) => "unknown".to_owned(),
+            (Some(event), Ok(known)) => {
+                known.get(&event.id()).map_or("none known".into(), Outcome::to_string)
+            }
         };
         // The note of a bundle names the event at fault, which need not be the event of this row.
         let is_bundle = entry.events.len() > 1;
@@ -162,7 +164,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         vec![
             utc_from_ms(entry.time_ms),
             printable(&entry.code),
-            now.to_owned(),
+            now,
             subject,
             entry.name.clone(),
             id,
@@ -175,11 +177,11 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
 }
 
 /// Returns the event that stands for a dead letter: the first one that is not applied, or else the first one.
-fn shown_event<'a>(entry: &'a DlqEntry, outcomes: &BTreeMap<ItemId, Code>) -> Option<&'a SignedEvent> {
+fn shown_event<'a>(entry: &'a DlqEntry, outcomes: &BTreeMap<ItemId, Outcome>) -> Option<&'a SignedEvent> {
     entry.events.iter().find(|event| !is_applied(outcomes.get(&event.id()))).or(entry.events.first())
 }
 
-fn is_applied(outcome: Option<&Code>) -> bool {
+fn is_applied(outcome: Option<&Outcome>) -> bool {
     outcome.is_some_and(|code| code.is_applied())
 }
 

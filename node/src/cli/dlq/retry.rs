@@ -15,7 +15,7 @@ use cybermesh_ingest::source::Record;
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::{Class, Code, Digest, ItemId};
+use cybermesh_proto::{Code, Digest, ItemId};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 
@@ -33,7 +33,7 @@ const ATTEMPTS_MAX: u32 = 5;
 /// The answer names at most 20 of the dead letters that are given up.
 const NAMES_MAX: usize = 20;
 /// The refusals that can pass by themselves.
-const HEALING: [Code; 2] = [Code::QuotaExceeded, Code::EventBeyondSpan];
+const HEALING: [Code; 2] = [Code::QuotaExceeded, Code::EventWindowFull];
 /// The pause between two looks at such events doubles from 1 s to 4 s.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -235,8 +235,8 @@ fn open_dead_letters(queues: &Queues, mut take: impl FnMut(DlqEntry)) -> Result<
 }
 
 /// An event that ended with `event.seq_used` had no effect, and its sequence number may be in a closed gap.
-fn is_open(outcome: Option<&Code>) -> bool {
-    outcome.is_none_or(|code| *code == Code::EventSeqUsed || code.class() != Class::Final)
+fn is_open(outcome: Option<&cybermesh_proto::Outcome>) -> bool {
+    outcome.is_none_or(|code| *code == Code::EventSeqUsed || !code.is_final())
 }
 
 /// Returns a key that is equal for dead letters whose retries are alike, so that a forged one displaces no other kind.

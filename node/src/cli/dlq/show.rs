@@ -66,8 +66,8 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
         events @ [first, ..] => {
             let known = queues.outcomes(entry.ids());
             let outcome = |id| match &known {
-                Ok(known) => known.get(&id).map_or("none known", |code| code.name()),
-                Err(_) => "unknown: no node answers",
+                Ok(known) => known.get(&id).map_or("none known".into(), ToString::to_string),
+                Err(_) => "unknown: no node answers".to_owned(),
             };
             let rows = events.iter().map(|event| {
                 let fields = event.event();
@@ -75,7 +75,7 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
                     fields.seq.to_string(),
                     fields.r#type.clone(),
                     format!("{} {}", fields.entity_kind, fields.entity_value),
-                    outcome(event.id()).to_owned(),
+                    outcome(event.id()),
                     event.id().to_string(),
                 ]
             });

@@ -10,7 +10,7 @@ use cybermesh_model::rows::{Administrators, Space, keys};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::{ChainId, Code, Height, Refusal};
+use cybermesh_proto::{ChainId, Code, Height};
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_verify::VerifiedReceipt;
 
@@ -138,7 +138,7 @@ async fn submit(
     let change = describe::headline(proposal);
     let verified = match deliver(cluster, ItemKind::Governance, bytes, within_s).await {
         Ok(sent) => sent.proven.verified,
-        Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed | Exit::TooNew) => {
+        Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed) => {
             let answer = Answer::new(format!("no outcome yet: {change}"));
             return Ok(describe::details(answer, proposal)
                 .field("because", failure.to_string())
@@ -149,7 +149,7 @@ async fn submit(
     };
     check_applied(&verified, proposal)?;
     Ok(describe::details(Answer::new(format!("applied: {change}")), proposal)
-        .field("outcome", verified.outcome.name())
+        .field("outcome", verified.outcome.to_string())
         .field_as("height", verified.height.to_string(), verified.height.get()))
 }
 
@@ -158,8 +158,8 @@ fn check_applied(verified: &VerifiedReceipt, proposal: &SignedGovernance) -> Res
         return Ok(());
     }
     let what = format!("not applied: {}", describe::headline(proposal));
-    let note = format!("height {} rejected the transaction {}", verified.height, proposal.id());
-    Err(Failure { exit: Exit::Error, ..Failure::refused(what, Refusal::new(verified.outcome, note)) })
+    let item = format!("the transaction {} at height {}", proposal.id(), verified.height);
+    Err(Failure { exit: Exit::Error, ..Failure::refused(what, verified.outcome.refusal(&item)) })
 }
 
 /// Returns the newest certified height and its administrators.

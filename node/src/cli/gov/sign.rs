@@ -84,8 +84,7 @@ pub(super) fn show(show: &Show) -> Result<Answer, Failure> {
         Failure::refused(format!("{} is not the genesis of the proposal's chain", file.display()), refusal)
     };
     let chain = ChainId(Digest::from_slice(&proposal.transaction().chain).unwrap_or(Digest::ZERO));
-    let genesis =
-        TrustedGenesis::open(&files::read(file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(other)?;
+    let genesis = TrustedGenesis::read(&files::read(file, GENESIS_BYTES_MAX)?, chain).map_err(other)?;
     let registered = &genesis.genesis().administrators;
     // The check lowers the threshold to the number of signers, so that an invalid signature is found before
     // the proposal is complete.

@@ -105,7 +105,7 @@ async fn transaction(client: &mut Client, id: ItemId) -> Result<Vec<String>, Fai
     Ok(vec![
         verified.height.to_string(),
         headline(&signed),
-        verified.outcome.name().to_owned(),
+        verified.outcome.to_string(),
         signed.signers().len().to_string(),
         transaction.reason.clone(),
         id.to_string(),

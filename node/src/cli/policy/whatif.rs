@@ -166,7 +166,8 @@ fn failure(error: WhatIfError) -> Failure {
     let remedy = match error {
         WhatIfError::Candidate(_) => "change the file, or the policies that `cybermesh policy list` shows",
         WhatIfError::TooLarge(_) => "choose a shorter period with --since",
-        WhatIfError::Event(_) | WhatIfError::Executor(_) => "use the same version of cybermesh as the nodes",
+        WhatIfError::Event(refusal) => return Failure::refused("cannot replay the period", refusal),
+        WhatIfError::Executor(_) => "use the same version of cybermesh as the nodes",
     };
     Failure::usage(error.to_string(), remedy)
 }

@@ -13,11 +13,11 @@ use cybermesh_answers::{Error, State};
 use cybermesh_client::check_recent;
 use cybermesh_model::rows::{PendingRule, RuleAction, RuleCounts, RuleRow, Space, keys};
 use cybermesh_model::subject::Subject;
-use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::limits::LIST_NAME_BYTES_MAX;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::scope::{is_short_name, tenant_of};
+use cybermesh_proto::{Code, Outcome};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure, files};
 
@@ -222,7 +222,7 @@ impl Goal {
         let code = match (found.plan.commands(), sample) {
             (0, _) => return Ok(found),
             (_, Some(id)) => sender.outcome_at_own_node(id).await?,
-            (_, None) => Code::EventSeqUsed,
+            (_, None) => Outcome::of(Code::EventSeqUsed),
         };
         let missing = plural(found.plan.commands(), "change");
         let what = format!("list {} lacks {missing}; one ended with {code}", self.request.list);

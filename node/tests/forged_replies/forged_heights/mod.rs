@@ -128,7 +128,7 @@ async fn lying_node_is_named_and_the_next_node_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_with_a_newer_format_is_not_blamed_and_the_next_node_is_asked() {
+async fn height_of_an_unknown_format_is_unproven_and_the_next_node_is_asked() {
     let node = node_with_blocks();
     let proxied = ProxiedClient::new(&node).await;
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
@@ -139,10 +139,7 @@ async fn node_with_a_newer_format_is_not_blamed_and_the_next_node_is_asked() {
     };
     let newer = faulty(&proxied, move |pages| pages.map(raise_format).boxed());
     let error = read(&mut source(&node, &[&newer], Detail::Records), 1).await.unwrap_err().to_string();
-    assert!(
-        error.contains("(protocol.too_new: upgrade this program)") && !error.contains("failed"),
-        "{error}"
-    );
+    assert!(error.contains("unproven"), "{error}");
     assert_eq!(
         numbers(&read(&mut source(&node, &[&newer, &honest], Detail::Records), 1).await.unwrap()),
         [1, 2, 3]

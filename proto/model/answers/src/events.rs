@@ -5,7 +5,7 @@ use cybermesh_proto::event::{BareEvent, SignedEvent};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::{AgentEvent, check_record, record_from_bytes};
 use cybermesh_proto::receipt::TxLeaf;
-use cybermesh_proto::{Class, Code, Digest, ItemId, Refusal};
+use cybermesh_proto::{Digest, ItemId, Outcome, Refusal};
 use cybermesh_verify::replies::mismatch;
 
 use crate::agents::{acknowledgement, attributes};
@@ -16,20 +16,22 @@ use crate::{Error, State, argument, at, optional, pb};
 const TLP: [&str; 5] = ["CLEAR", "GREEN", "AMBER", "AMBER+STRICT", "RED"];
 
 impl pb::Outcome {
-    /// Describes the number of a code.
+    /// Describes the number of an outcome.
     #[must_use]
     pub fn new(number: u32) -> Self {
-        let Some(code) = u16::try_from(number).ok().and_then(Code::from_number) else {
-            return Self { number, ..Self::default() };
+        let Ok(outcome) = u16::try_from(number).map(Outcome) else {
+            return Self { code: number.to_string(), number, ..Self::default() };
         };
-        let applied = code.is_applied() || code.name().ends_with(".applied");
+        let code = outcome.to_string();
+        let applied = outcome.is_applied() || code.ends_with(".applied");
+        let remedy = if applied { None } else { Some(outcome.remedy().into()) };
         Self {
-            code: code.name().into(),
+            code,
             number,
-            meaning: code.meaning().into(),
+            meaning: outcome.meaning().into(),
             applied,
-            is_final: code.class() == Class::Final,
-            remedy: if applied { None } else { Some(code.remedy().into()) },
+            is_final: outcome.is_final(),
+            remedy,
         }
     }
 }
@@ -74,6 +76,7 @@ impl From<&BareEvent> for pb::Event {
             }),
             content_type: optional(&event.content_type),
             payload: event.payload.to_vec(),
+            unknown_fields: (!bare.unknown_fields().is_empty()).then(|| bare.unknown_fields().to_vec()),
             trace: Some(pb::Trace {
                 correlation_id: optional(&ids.correlation_id),
                 user: optional(&ids.user),
@@ -125,7 +128,7 @@ impl pb::Item {
     #[must_use]
     pub fn new(leaf: &TxLeaf, height: u64, time_ms: u64) -> Self {
         Self {
-            id: leaf.item.identity().map(|id| id.to_string()).unwrap_or_default(),
+            id: leaf.item.transaction_id().map(|id| id.to_string()).unwrap_or_default(),
             kind: leaf.item.kind().name().into(),
             outcome: Some(pb::Outcome::new(leaf.outcome.into())),
             height,

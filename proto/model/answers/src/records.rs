@@ -95,13 +95,13 @@ fn content(leaf: &control::Leaf) -> Option<pb::Record> {
 
 /// Returns the event of a record as it took effect.
 fn applied_event(leaf: &control::Leaf, record: &control::EventRecord) -> Option<BareEvent> {
-    let bare = BareEvent::decode(leaf.event.clone()).ok()?;
+    let bare = BareEvent::read(leaf.event.clone()).ok()?;
     let Some(migration) = &record.migration else { return Some(bare) };
-    bare.migrate(Kid(Digest::from_slice(&record.migrated_by)?), migration).ok()
+    Some(bare.migrate(Kid(Digest::from_slice(&record.migrated_by)?), migration))
 }
 
 fn encoded_event(bytes: &[u8]) -> Option<pb::Event> {
-    SignedEvent::decode(bytes).ok().as_deref().map(Into::into)
+    SignedEvent::read(bytes).ok().as_deref().map(Into::into)
 }
 
 /// Parses a payload, if it is JSON of a bounded size.
@@ -304,6 +304,25 @@ mod tests {
         let change = AgentChange { agent, from: Reachability::Healthy, to: Reachability::Stale };
         let AuditFields { method, object, tenant, .. } = AuditFields::of(&AuditEntry::Agent(change));
         assert_eq!([method, object, tenant], [action, "acme/a", "acme"]);
+    }
+
+    #[test]
+    fn event_of_a_later_version_keeps_its_texts_and_its_new_fields() {
+        let known = Event { title: "a\nb".into(), ..anomaly(&producer("det-1", Algorithm::MlDsa44), 1) };
+        let with = |tail: &[u8]| {
+            let event = [known.encode_to_vec().as_slice(), tail].concat().into();
+            let leaf = control::Leaf { event, ..Default::default() };
+            json!(pb::Event::from(&applied_event(&leaf, &control::EventRecord::default()).unwrap()))
+        };
+        assert_eq!(with(&[0xd0, 1, 7])["unknown_fields"], "0AEH");
+        assert_eq!(with(&[]).get("unknown_fields"), None);
+        assert_eq!(with(&[])["title"], known.title);
+    }
+
+    #[test]
+    fn unknown_outcome_is_a_final_number_and_not_applied() {
+        let pb::Outcome { code, applied, is_final, .. } = pb::Outcome::new(60_000);
+        assert_eq!((code.as_str(), applied, is_final), ("60000", false, true));
     }
 
     #[test]

@@ -96,9 +96,6 @@ pub struct Reported {
     pub at_ms: u64,
     /// The protocol versions that the validator's program supports.
     pub supported: Supported,
-    /// The size of the log, if the report's protocol version keeps it. Other rows end before this field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub log_size: Option<u64>,
 }
 
 row!(Logs, Logs, "logs row");

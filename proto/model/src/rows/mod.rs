@@ -60,8 +60,8 @@ numbered! {
         Conduct = 7 "conduct",
         /// Streams of producers.
         Streams = 8 "streams",
-        /// The bitmaps of used sequence numbers.
-        Chunks = 9 "chunks",
+        /// The id prefixes of the events that used recent sequence numbers.
+        Marks = 9 "marks",
         /// The entries and counters of subjects.
         Subjects = 10 "subjects",
         /// Active rules.
@@ -83,57 +83,57 @@ numbered! {
         /// Roots of the newest heights.
         Recent = 19 "recent",
         /// The newest log report of each validator.
-        Reported = 21 "reported",
-        /// The id prefixes of the events that used recent sequence numbers.
-        Marks = 24 "marks",
+        Reported = 20 "reported",
         /// Roles, by name.
-        Roles = 25 "roles",
+        Roles = 21 "roles",
         /// Principals with their grants, by name.
-        Principals = 26 "principals",
+        Principals = 22 "principals",
         /// The number of changes of roles and principals.
-        RightsRevision = 27 "rights revision",
+        RightsRevision = 23 "rights revision",
         /// The names of the tenants.
-        Tenants = 28 "tenants",
+        Tenants = 24 "tenants",
         /// The number of rules of each tenant.
-        RuleCounts = 29 "rule counts",
+        RuleCounts = 25 "rule counts",
         /// The hash of all decided signatures and nonces.
-        Secret = 30 "secret",
+        Secret = 26 "secret",
         /// The paths of each tenant that have rules.
-        Scopes = 31 "scopes",
+        Scopes = 27 "scopes",
         /// The tickets of each tenant, by key id.
-        Tickets = 32 "tickets",
+        Tickets = 28 "tickets",
         /// The agents of each tenant, by path.
-        Agents = 33 "agents",
+        Agents = 29 "agents",
         /// The records of each ticket's agents, by path.
-        Peers = 34 "peers",
+        Peers = 30 "peers",
         /// The deadlines of agents, in time order.
-        AgentDue = 35 "agent due",
+        AgentDue = 31 "agent due",
         /// The clock of these deadlines.
-        AgentClock = 36 "agent clock",
+        AgentClock = 32 "agent clock",
         /// The policies of each tenant, in one row.
-        Policies = 37 "policies",
+        Policies = 33 "policies",
         /// All revisions of the policies of each tenant, by number.
-        Revisions = 38 "revisions",
+        Revisions = 34 "revisions",
         /// What each policy has done for each tenant.
-        Activity = 39 "activity",
+        Activity = 35 "activity",
         /// The usage of quotas.
-        Usage = 40 "usage",
+        Usage = 36 "usage",
         /// Pending rules.
-        Pending = 41 "pending",
+        Pending = 37 "pending",
         /// The position of the review that follows a change of policies.
-        Review = 42 "review",
+        Review = 38 "review",
         /// The readers of each tenant with their public keys, by name.
-        Readers = 43 "readers",
+        Readers = 39 "readers",
         /// The newest command of each key and stream about a rule or an event.
-        Markers = 44 "markers",
+        Markers = 40 "markers",
         /// The recent rules of each policy and key.
-        Budgets = 45 "budgets",
+        Budgets = 41 "budgets",
         /// The recent blocks that each tenant offers to its partners.
-        Offers = 46 "offers",
+        Offers = 42 "offers",
         /// The sources of each tenant's gateways, by owner and name.
-        Sources = 47 "sources",
+        Sources = 43 "sources",
         /// The number of the sources of each owner.
-        SourceCounts = 48 "source counts",
+        SourceCounts = 44 "source counts",
+        /// The bitmaps of used sequence numbers.
+        Chunks = 45 "chunks",
     }
 }
 

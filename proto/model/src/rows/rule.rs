@@ -44,13 +44,13 @@ numbered! {
     /// The cause of a rule.
     Origin {
         /// An operator requested or approved the rule.
-        Requested = 2 "requested",
+        Requested = 1 "requested",
         /// A clause made the rule.
-        Policy = 3 "policy",
+        Policy = 2 "policy",
         /// The rule is an entry of a list.
-        List = 4 "list",
+        List = 3 "list",
         /// A clause made the rule from the offers of partners.
-        Shared = 5 "shared",
+        Shared = 4 "shared",
     }
 }
 

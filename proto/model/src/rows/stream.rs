@@ -14,7 +14,7 @@ pub const STREAMS_MAX: u16 = 64;
 
 /// The sequence numbers in one group. The marks of a group share a row of about 170 bytes.
 pub const GROUP_SEQS: u64 = USERS_MAX as u64;
-/// The number of groups whose marks are stored. These groups cover 65,536 sequence numbers.
+/// The number of groups whose marks are stored. These groups reach back 65,536 sequence numbers at least.
 pub const GROUPS_KEPT: u64 = 2048;
 /// The number of events that consume the sequence numbers of a group.
 pub const USERS_MAX: usize = 32;
@@ -40,13 +40,17 @@ pub struct Stream {
     pub low: u64,
     /// The highest used sequence number.
     pub top: u64,
-    /// The time of the first event beyond the window since `low` last changed.
-    pub beyond_since_ms: Option<u64>,
+    /// The number of stored bitmaps. If there are any, the chunk of `low` has one.
+    pub chunks: u64,
+    /// The number of stored bitmaps in which all bits are set.
+    pub full: u64,
+    /// The time in ms at which `top` passed the chunk of `low`. It has a meaning only with several bitmaps.
+    pub passed_ms: u64,
     /// The first chunk that may still have unreported holes.
     pub unreported: u64,
-    /// The count of used sequence numbers above `low`.
-    pub above: u64,
-    /// The oldest group whose marks have not been pruned.
+    /// The number of groups with marks, including the inline one.
+    pub groups: u64,
+    /// The groups below this one have no marks, and get none.
     pub marked_from: u64,
     /// The marks of the group that contains `top`. Storing these marks inline saves a row write for each
     /// event.
@@ -58,12 +62,22 @@ impl Default for Stream {
         Self {
             low: 1,
             top: 0,
-            beyond_since_ms: None,
+            chunks: 0,
+            full: 0,
+            passed_ms: 0,
             unreported: 0,
-            above: 0,
+            groups: 0,
             marked_from: 0,
             newest: Marks::default(),
         }
+    }
+}
+
+impl Stream {
+    /// Returns whether a sequence number is used or closed, given the bitmap of its chunk.
+    #[must_use]
+    pub fn is_used(&self, seq: u64, chunk: Option<&Chunk>) -> bool {
+        seq < self.low || chunk.is_some_and(|chunk| chunk.contains(Chunk::place(seq).1))
     }
 }
 
@@ -72,25 +86,24 @@ impl Default for Stream {
 pub struct Chunk {
     /// Bit i of byte j in chunk c represents sequence number `1024 c + 8 j + i + 1`.
     pub bits: Fixed<128>,
-    /// The creation time of the bitmap in ms, which determines the age of its holes.
-    pub created_ms: u64,
+    /// The time in ms at which `top` reached the chunk, or the stream's first hole opened if that was later.
+    pub since_ms: u64,
 }
 
 impl Chunk {
     /// Creates a bitmap with the first `used` offsets set.
     #[must_use]
-    pub fn new(now_ms: u64, used: u64) -> Self {
-        let mut chunk = Self { bits: Fixed([0; 128]), created_ms: now_ms };
-        chunk.fill(used);
+    pub fn new(since_ms: u64, used: u64) -> Self {
+        let mut chunk = Self { bits: Fixed([0; 128]), since_ms };
+        (0..used).for_each(|offset| chunk.set(offset));
         chunk
     }
 
-    /// Sets the first `used` offsets.
-    pub fn fill(&mut self, used: u64) {
-        let used = used.min(CHUNK_SEQS);
-        let whole_bytes = usize::try_from(used / 8).unwrap_or_default();
-        self.bits.0.iter_mut().take(whole_bytes).for_each(|byte| *byte = u8::MAX);
-        (used & !7..used).for_each(|offset| self.set(offset));
+    /// Splits a sequence number into its chunk and its offset in the chunk.
+    #[must_use]
+    pub const fn place(seq: u64) -> (u64, u64) {
+        let offset = seq.saturating_sub(1);
+        (offset / CHUNK_SEQS, offset % CHUNK_SEQS)
     }
 
     /// Returns whether an offset (0–1,023) is set.
@@ -107,23 +120,13 @@ impl Chunk {
         *byte |= bit(offset);
     }
 
-    /// Returns the number of set offsets.
+    /// Returns the first unset offset, or [`CHUNK_SEQS`] if all are set.
     #[must_use]
-    pub fn used(&self) -> u64 {
-        self.bits.0.iter().map(|byte| u64::from(byte.count_ones())).sum()
-    }
-
-    /// Returns whether all offsets are set.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.used() >= CHUNK_SEQS
-    }
-
-    /// Returns the first unset offset at or above `from`.
-    #[must_use]
-    pub fn first_hole(&self, from: u64) -> Option<u64> {
+    pub fn first_hole(&self) -> u64 {
         let full_bytes = self.bits.0.iter().take_while(|byte| **byte == u8::MAX).count() as u64;
-        (from.max(full_bytes.saturating_mul(8))..CHUNK_SEQS).find(|offset| !self.contains(*offset))
+        (full_bytes.saturating_mul(8)..CHUNK_SEQS)
+            .find(|offset| !self.contains(*offset))
+            .unwrap_or(CHUNK_SEQS)
     }
 
     fn byte(&self, offset: u64) -> Option<u8> {

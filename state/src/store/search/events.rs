@@ -7,7 +7,7 @@ use super::query::{Column, Condition, Table};
 use super::segment::BlockRows;
 use crate::bytes::{Reader, put_bytes, put_varint};
 
-/// Clearance, layer and device. See [`visible`].
+/// Clearance, layer, type and device. See [`visible`].
 const AUDIENCE: Column = Column(0);
 /// The 32 bytes of the producer's key ID.
 pub const PRODUCER: Column = Column(1);
@@ -35,6 +35,7 @@ pub(super) fn add_rows<'a>(block: &mut BlockRows<'a>, items: &'a [DecidedItem]) 
         audience.clear();
         put_varint(&mut audience, event.clearance.into());
         put_varint(&mut audience, event.layer.into());
+        put_bytes(&mut audience, event.event_type.as_bytes());
         audience.extend_from_slice(event.device.as_bytes());
         labels.clear();
         event.labels.iter().for_each(|label| put_bytes(&mut labels, label.as_bytes()));
@@ -62,7 +63,8 @@ fn label_of<'a>(tenant: &'a str, audience: &'a [u8]) -> Option<Label<'a>> {
     let mut reader = Reader::new(audience);
     let clearance = reader.varint_u32()?;
     let layer = reader.varint_u32()?;
-    Some(Label::Event { tenant, clearance, layer, device: str::from_utf8(reader.rest()).ok()? })
+    let event_type = str::from_utf8(reader.bytes()?).ok()?;
+    Some(Label::Event { tenant, clearance, layer, device: str::from_utf8(reader.rest()).ok()?, event_type })
 }
 
 /// Accepts the events whose severity `is_wanted` accepts.

@@ -85,7 +85,7 @@ fn cost_of(fixture: &mut TestChain, load: &mut Load, now: u64, block: usize, hyb
     let (executed, execute) = measured(|| {
         simulate(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &decoded).unwrap()
     });
-    let salt = |subtree: &[u8]| Secret::FIRST.salt(header.height, subtree);
+    let salt = |subtree: &[u8]| Secret::ZERO.salt(header.height, subtree);
     let update_tree = || fixture.store.tree().update(&executed.writes, salt).unwrap();
     let (_, tree) = measured(update_tree);
     let applied =

@@ -19,7 +19,7 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 fn salt(subtree: &[u8]) -> Digest {
-    Secret::FIRST.salt(Height::ZERO, subtree)
+    Secret::ZERO.salt(Height::ZERO, subtree)
 }
 
 /// Builds a store with `rows` rows of 100 bytes in one subtree.

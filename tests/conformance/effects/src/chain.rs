@@ -223,7 +223,7 @@ pub fn genesis(setup: &Setup) -> Genesis {
         principals: List::default(),
         protected: List::new(protected).unwrap(),
         // The golden decisions are those of the first release, and every later release must compute them.
-        protocol_version: 17,
+        protocol_version: 1,
         continues: None,
     }
 }

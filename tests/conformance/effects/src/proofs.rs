@@ -79,7 +79,7 @@ impl History {
         let size = self.height();
         pb::RejectionProof {
             leaf: encode_canonical(&leaves[index]),
-            tx_path: steps(&TxLeaf::tree(leaves).path(index).unwrap()),
+            tx_path: steps(&TxLeaf::tree(leaves).unwrap().path(index).unwrap()),
             decision: encode_canonical(decision),
             history_size: size,
             history_path: steps(&self.history.inclusion(height as usize, size as usize).unwrap()),

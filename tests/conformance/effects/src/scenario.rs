@@ -245,7 +245,7 @@ impl Scenario {
         let next = self.next.entry((kid, stream)).or_insert(1);
         let leap = match self.rng.below(400) {
             0 => self.rng.below(3000),
-            1 => cybermesh_executor::window::SPAN + self.rng.below(3000),
+            1 => 500_000 + self.rng.below(3000),
             2 => self.rng.below(1 << 40),
             3..30 => self.rng.below(5),
             _ => 0,
@@ -344,7 +344,7 @@ impl Scenario {
             6..10 => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
             11..14 => parameters(&[("half_life_ms", *self.rng.pick(&[60_000, 3_600_000, 86_400_000]))]),
             14..30 => self.change_rights(fixture),
-            30..33 => parameters(&[("scores_max", *self.rng.pick(&[3, 12, 1000, 1000]))]),
+            30..33 => parameters(&[("chunks_max", 1), ("scores_max", *self.rng.pick(&[3, 12, 1000, 1000]))]),
             33..36 => parameters(&[("rules_max", *self.rng.pick(&[1, 3, 12, 1000, 1000, 1000]))]),
             36..42 => parameters(&[("approvals", *self.rng.pick(&[1, 2, 2, 2]))]),
             _ => revoke_principal(PRINCIPALS[self.rng.index(PRINCIPALS.len())]),
@@ -400,6 +400,7 @@ impl Scenario {
             layer: *self.rng.pick(&[None, Some(0), Some(7)]),
             device: self.rng.once_in(4).then(|| Text::new("cam-7").unwrap()),
             expires_ms: self.rng.once_in(4).then_some(self.now_ms + 60_000),
+            types: List::truncated((tenant == "globex").then(|| Text::new("Login.*").unwrap())),
             ..grant(role, tenant)
         }
     }

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::genesis::first_rows;
-use cybermesh_executor::window::SPAN;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
     CHUNK_SEQS, Chunk, Mode, Origin, PrincipalRow, ProducerId, RightsRevision, RoleRow, RuleAction, Space,
     Stream, decode, keys,
 };
-use cybermesh_model::view::Writes;
+use cybermesh_model::view::{View as _, Writes};
 use cybermesh_proto::access::{FirstPrincipal, Grant};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf, SeqRange};
 use cybermesh_proto::consensus::{Item, LogReport};
@@ -41,6 +40,7 @@ pub fn genesis(fixture: &TestChain) -> Value {
         parameters.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
     json!({"genesis": {
         "chain": fixture.chain.id.0.to_string(),
+        "nonce": hex::encode(genesis.nonce.0),
         "network": genesis.network.as_str(),
         "protected": protected.collect::<Vec<_>>(),
         "keys": genesis.registry.iter().map(key).collect::<Vec<_>>(),
@@ -76,7 +76,7 @@ fn grant_list(grants: &[Grant]) -> Vec<Value> {
         json!({
             "role": grant.role.as_str(), "tenant": grant.tenant.as_str(), "clearance": grant.clearance,
             "layer": grant.layer, "device": grant.device.as_ref().map(|device| device.as_str()),
-            "expires_ms": grant.expires_ms,
+            "expires_ms": grant.expires_ms, "types": grant.types.iter().map(ToString::to_string).collect::<Vec<_>>(),
         })
     };
     grants.iter().map(grant).collect()
@@ -293,11 +293,15 @@ fn stream(fixture: &TestChain, tenant: &str, name: &[u8]) -> Value {
     let number = u32::from_be_bytes(name[32..].try_into().unwrap());
     let producer = ProducerId { tenant, kid };
     let row: Stream = fixture.row(&keys::stream(producer, number)).unwrap();
-    let first = (row.low - 1) / CHUNK_SEQS;
-    let last = (row.low + SPAN - 1) / CHUNK_SEQS;
+    let key = |chunk| keys::chunk(producer, number, chunk);
+    let mut from = key(0);
+    let mut chunks = 0;
     let mut used: Vec<[u64; 2]> = Vec::new();
-    for chunk in first..=last {
-        let Some(bits) = fixture.row::<Chunk>(&keys::chunk(producer, number, chunk)) else { continue };
+    while let Some((found, value)) = fixture.store.first(&from, &key(u64::MAX)).unwrap() {
+        let chunk = u64::from_be_bytes(*found.last_chunk().unwrap());
+        let bits: Chunk = decode(&found, &value).unwrap();
+        from = key(chunk + 1);
+        chunks += 1;
         let range =
             (0..CHUNK_SEQS).filter(|index| bits.contains(*index)).map(|index| chunk * CHUNK_SEQS + index + 1);
         for seq in range.filter(|seq| *seq >= row.low) {
@@ -307,8 +311,7 @@ fn stream(fixture: &TestChain, tenant: &str, name: &[u8]) -> Value {
             }
         }
     }
-    let above: u64 = used.iter().map(|[first, last]| last - first + 1).sum();
-    assert_eq!(row.above, above, "the count of used sequence numbers of stream {number}");
+    assert_eq!(row.chunks, chunks, "the count of bitmaps of stream {number}");
     json!({"kid": hex::encode(kid.0.as_bytes()), "stream": number, "low": row.low, "used": used})
 }
 

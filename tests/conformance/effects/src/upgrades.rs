@@ -9,7 +9,7 @@ use crate::items::governance;
 use crate::system_items::{range_report, upgrade};
 
 /// The newest version that each of four validators may claim. The fifth author is no validator.
-const NEWEST: [u32; 5] = [19, 19, 18, 17, 19];
+const NEWEST: [u32; 5] = [3, 3, 2, 1, 3];
 
 /// Returns the reports and upgrades of the next block.
 pub fn items(rng: &mut Rng, fixture: &TestChain) -> Vec<Item> {
@@ -17,12 +17,12 @@ pub fn items(rng: &mut Rng, fixture: &TestChain) -> Vec<Item> {
     let mut items = Vec::new();
     for _ in 0..rng.below(3) {
         let author = rng.index(NEWEST.len());
-        let max = if rng.once_in(3) { 17 } else { NEWEST[author] };
-        let min = *rng.pick(&[17, 17, 17, 17, 18, 20]);
+        let max = if rng.once_in(3) { 1 } else { NEWEST[author] };
+        let min = *rng.pick(&[1, 1, 1, 1, 2, 4]);
         items.push(range_report(fixture, author as u16, height + rng.below(3), Supported { min, max }));
     }
     if rng.once_in(5) {
-        let (version, force) = *rng.pick(&[(3, false), (17, true), (18, false), (19, true), (20, true)]);
+        let (version, force) = *rng.pick(&[(1, false), (1, true), (2, false), (3, true), (4, true)]);
         let action = upgrade(version, force);
         items.push(governance(fixture.chain.id, height + 10, height, action, &["admin-1", "admin-2"]));
     }

@@ -103,6 +103,7 @@ fn grant_needs_an_existing_role_and_keeps_all_its_limits() {
         layer: Some(0),
         device: Text::new("cam-7"),
         expires_ms: Some(NOW),
+        types: [Text::new("Login.*").unwrap()].into(),
         ..grant("hunter", "acme")
     };
     let grants = [grant("viewer", "*"), limited];

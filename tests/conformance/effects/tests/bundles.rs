@@ -119,7 +119,7 @@ fn positions_count_the_transactions_of_each_batch_and_leaves_match_the_root() {
     assert_eq!(places, [(0, 0), (0, 1), (0, 2), (0, 3), (0, 4), (1, 0), (1, 1), (1, 2), (1, 3)]);
     assert!(applied.items.iter().map(|item| item.id).eq(findings(1..=9).iter().map(id)));
     history.record(vec![first, second, third], &applied);
-    assert_eq!(TxLeaf::tree(&history.blocks[0]).root(), applied.decision.tx.root);
+    assert_eq!(TxLeaf::tree(&history.blocks[0]).unwrap().root(), applied.decision.tx.root);
 }
 
 #[test]

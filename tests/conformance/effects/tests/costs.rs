@@ -10,13 +10,14 @@ use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, apply};
 use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::{Scan, Tree, TreeView};
-use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_model::rows::Space;
 use cybermesh_model::view::{Row, View, ViewError};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::{Code, Digest};
+
+use crate::windows::limit_chunks;
 
 const NOW: u64 = BEGIN_MS + 1000;
 const HOUR: u64 = 3_600_000;
@@ -134,14 +135,23 @@ fn rules_that_end_together_take_a_few_searches_each() {
 }
 
 #[test]
-fn events_far_beyond_the_window_read_no_bitmaps() {
-    let det = Account::producer("det", "acme");
-    let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
-    let item_for = |seq| signed(&det, &event(&det, 0, seq, NOW, "mailbox", "x@y"));
-    // The stream has a hole at its start and one used number in every second chunk.
-    fixture.block(NOW, (0..128).map(|chunk| item_for(2048 * chunk + 2)).collect());
-    let beyond = (0..200).map(|number| item_for(2 * SPAN + 1000 * number)).collect();
-    let (applied, _, asked) = count(&fixture, NOW + 1, beyond);
-    assert_eq!(codes(&applied), [Code::EventBeyondSpan; 200]);
+fn full_window_refuses_without_a_search() {
+    let mut fixture = chain_with_scores();
+    let jump = |number: u64| findings((number << 20)..=(number << 20), |seq| seq);
+    fixture.block(NOW + 1, [vec![limit_chunks(&fixture, 1)], jump(100)].concat());
+    let (_, before, _) = count(&fixture, NOW + 2, jump(1));
+    let (applied, searches, _) = count(&fixture, NOW + 2, (1..100).flat_map(jump).collect());
+    assert_eq!(codes(&applied), [Code::EventWindowFull; 99]);
+    assert_eq!(searches, before);
+}
+
+#[test]
+fn stream_whose_holes_are_filled_reads_no_bitmap() {
+    let mut fixture = chain_with_scores();
+    for seqs in [1030..=1040, 501..=1029, 1041..=1041] {
+        fixture.block(NOW, findings(seqs, |seq| seq));
+    }
+    let (_, _, asked) = count(&fixture, NOW + 1, findings(1042..=1100, |seq| seq));
     assert!(asked.iter().all(|key| Space::of(key) != Some(Space::Chunks)));
+    assert_eq!(fixture.rows(Space::Chunks), []);
 }

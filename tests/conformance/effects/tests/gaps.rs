@@ -1,27 +1,24 @@
 //! Tests redrives of events whose sequence numbers were closed unused. No validator has verified such an
 //! event before.
 
-use std::collections::HashSet;
-use std::ops::RangeInclusive;
-
 use cybermesh_effects::chain::{BEGIN_MS, genesis};
-use cybermesh_effects::items::{bundle, event, signed, signed_with, with_payload};
+use cybermesh_effects::items::{event, signed, signed_with, with_payload};
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{chain_of, decide};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::window::SPAN;
 use cybermesh_fixtures::fake::AcceptAll;
-use cybermesh_model::rows::{ProducerId, Space, Stream, keys};
+use cybermesh_model::rows::Space;
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, MlDsa, SignatureCheck, Zip215Item};
-use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+
+use crate::windows::limit_chunks;
 
 const NOW: u64 = BEGIN_MS + 1000;
 
@@ -38,15 +35,16 @@ fn code(history: &mut History, now: u64, item: Item) -> Code {
     codes(&history.block(now, vec![item]))[0]
 }
 
-/// Returns a history whose stream has closed gaps. The three audit leaves report holes in 1–1024, close
-/// 1–1024 with a bitmap (5 and 6 are used), and close 1025–264192 without a bitmap.
+/// Returns a history whose stream has closed gaps. Audit leaves 1 and 2 report them, leaf 3 closes
+/// 1–1024 with a bitmap (5 and 6 are used), and leaf 4 closes 1025–264192 without a bitmap.
 fn with_gaps() -> (History, Account) {
     let det = Account::producer("det-1", "acme");
     let mut history = history(&[&det, &operator()]);
     let item_for = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
-    let far = SPAN + 2048;
-    let first = history.block(NOW, vec![item_for(5, NOW), item_for(far, NOW)]);
-    assert_eq!(codes(&first), [Code::EventApplied, Code::EventBeyondSpan]);
+    history.block(NOW - 1, vec![limit_chunks(&history.fixture, 1)]);
+    let far = 1 << 40;
+    let first = history.block(NOW, [5, 264_193, far].map(|seq| item_for(seq, NOW)).into());
+    assert_eq!(codes(&first), [Code::EventApplied, Code::EventApplied, Code::EventWindowFull]);
     for (seq, after) in [(6, 400_000), (far, 600_000)] {
         let applied = history.block(NOW + after, vec![item_for(seq, NOW + after)]);
         assert_eq!(codes(&applied), [Code::EventApplied]);
@@ -63,10 +61,10 @@ fn entries(history: &History) -> Vec<AuditEntry> {
 fn closed_seq_can_be_redriven_only_if_unused() {
     let (mut history, det) = with_gaps();
     let entries = entries(&history);
-    assert_eq!(entries.len(), 3, "{entries:?}");
-    assert!(matches!(entries[0], AuditEntry::Gap(_)), "{entries:?}");
-    let AuditEntry::GapClosed(with_bitmap) = &entries[1] else { panic!("{entries:?}") };
-    let AuditEntry::GapClosed(range) = &entries[2] else { panic!("{entries:?}") };
+    assert_eq!(entries.len(), 6, "{entries:?}");
+    assert!(matches!(entries[1], AuditEntry::Gap(_)), "{entries:?}");
+    let AuditEntry::GapClosed(with_bitmap) = &entries[3] else { panic!("{entries:?}") };
+    let AuditEntry::GapClosed(range) = &entries[4] else { panic!("{entries:?}") };
     assert_eq!(
         (with_bitmap.first.get(), with_bitmap.last.get(), with_bitmap.bitmap.is_some()),
         (1, 1024, true)
@@ -75,21 +73,22 @@ fn closed_seq_can_be_redriven_only_if_unused() {
     let now = NOW + 1_300_000;
     let (yes, no) = (Code::RedriveApplied, Code::RedriveProof);
     let cases = [
-        (1, 0, 1, yes),
-        (1, 0, 4, yes),
-        (1, 0, 5, no),
-        (1, 0, 6, no),
-        (1, 0, 7, yes),
-        (1, 0, 1024, yes),
-        (1, 0, 1025, no),
-        (1, 1, 1, no),
-        (2, 0, 1023, no),
-        (2, 0, 1025, yes),
-        (2, 0, 264_192, yes),
-        (2, 0, 264_193, no),
-        (2, 1, 1025, no),
-        (0, 0, 8, no),
-        (1, 0, i64::MAX as u64, no),
+        (3, 0, 1, yes),
+        (3, 0, 4, yes),
+        (3, 0, 5, no),
+        (3, 0, 6, no),
+        (3, 0, 7, yes),
+        (3, 0, 1024, yes),
+        (3, 0, 1025, no),
+        (3, 1, 1, no),
+        (4, 0, 1023, no),
+        (4, 0, 1025, yes),
+        (4, 0, 264_192, yes),
+        (4, 0, 264_193, no),
+        (4, 1, 1025, no),
+        (1, 0, 8, no),
+        (2, 0, 1026, no),
+        (3, 0, i64::MAX as u64, no),
     ];
     for (leaf, stream, seq, expected) in cases {
         let origin = signed(&det, &event(&det, stream, seq, now, "user", &format!("{leaf}-{stream}-{seq}")));
@@ -100,54 +99,11 @@ fn closed_seq_can_be_redriven_only_if_unused() {
 }
 
 #[test]
-fn stream_that_keeps_losing_numbers_waits_only_once() {
-    let det = Account::producer("det-1", "acme");
-    let mut history = history(&[&det]);
-    // The producer uses 100 numbers a second, and one event in each minute passes its quota.
-    let mut refused = Vec::new();
-    for minute in 1..=300 {
-        let now = NOW + minute * 60_000;
-        let item = signed(&det, &event(&det, 0, minute * 6000, now, "mailbox", "x@y"));
-        if code(&mut history, now, item) != Code::EventApplied {
-            refused.push(minute);
-        }
-    }
-    assert_eq!(refused, Vec::from_iter(88..98));
-}
-
-/// If the hole refused new events, these would leave a larger hole one span later.
-#[test]
-fn old_hole_refuses_nothing_once_a_quarter_of_the_window_is_used() {
-    let det = Account::producer("det-1", "acme");
-    let mut history = history(&[&det]);
-    let mut send = |seqs: RangeInclusive<u64>| {
-        let events: Vec<_> = seqs.map(|seq| event(&det, 0, seq, NOW, "mailbox", "x@y")).collect();
-        let blocks = events.chunks(8 * BUNDLE_EVENTS_MAX);
-        let bundles =
-            |block: &[Event]| block.chunks(BUNDLE_EVENTS_MAX).map(|one| bundle(&det, one)).collect();
-        blocks.flat_map(|block| codes(&history.block(NOW, bundles(block)))).collect::<HashSet<_>>()
-    };
-    let (applied, beyond) = (HashSet::from([Code::EventApplied]), HashSet::from([Code::EventBeyondSpan]));
-    // The hole is 1025–5120. The numbers above it let the window advance by four chunks.
-    let (low, above) = (1025, SPAN / 4 + 1000);
-    let farthest = low + 4 * above;
-    assert_eq!([send(1..=1024), send(5121..=5120 + above)], [applied.clone(), applied.clone()]);
-    assert_eq!(send(farthest + 1..=farthest + 1), beyond);
-    assert_eq!(send(farthest..=farthest + 1), applied);
-
-    let producer = ProducerId { tenant: "acme", kid: det.kid() };
-    let stream: Stream = history.fixture.row(&keys::stream(producer, 0)).unwrap();
-    assert_eq!((stream.low, stream.above), (5121 + above, 2));
-    let [AuditEntry::GapClosed(closed)] = &entries(&history)[..] else { panic!("{:?}", entries(&history)) };
-    assert_eq!((closed.first.get(), closed.last.get(), closed.bitmap), (low, 5120, None));
-}
-
-#[test]
 fn closed_seq_accepts_only_the_first_redrive() {
     let (mut history, det) = with_gaps();
     let now = NOW + 1_300_000;
     let origins = ["mallory", "eve"].map(|name| signed(&det, &event(&det, 0, 7, now, "user", name)));
-    let proof = || Proof::Gap(history.gap(1));
+    let proof = || Proof::Gap(history.gap(3));
     let items: Vec<_> =
         origins.iter().map(|origin| history.redrive(&operator(), origin, 0, proof())).collect();
     let third = history.redrive(&operator(), &origins[1], 1, proof());
@@ -161,14 +117,14 @@ fn closed_seq_accepts_only_the_first_redrive() {
 fn a_gap_proof_of_another_producer_or_an_altered_leaf_proves_nothing() {
     let (mut history, det) = with_gaps();
     let now = NOW + 1_300_000;
-    let good = history.gap(1);
+    let good = history.gap(3);
     let forged = {
         let mut leaf: AuditLeaf = decode_canonical(&good.leaf).unwrap();
         let AuditEntry::GapClosed(range) = &mut leaf.entry else { panic!() };
         range.bitmap = None;
         pb::GapProof { leaf: encode_canonical(&leaf), ..good.clone() }
     };
-    let wrong_index = pb::GapProof { index: 2, ..good.clone() };
+    let wrong_index = pb::GapProof { index: 4, ..good.clone() };
     let no_leaf = pb::GapProof { leaf: vec![1, 2, 3], ..good.clone() };
     for proof in [forged, wrong_index, no_leaf] {
         let origin = signed(&det, &event(&det, 0, 7, now, "user", "mallory"));
@@ -215,7 +171,7 @@ fn gap_redrive_verifies_the_event_signatures() {
     let origin = signed(&det, &event(&det, 0, 7, now, "user", "mallory"));
     let half = signed_with(&det, &event(&det, 0, 8, now, "user", "mallory"), &[Algorithm::Ed25519]);
     let [full, lacking] =
-        [&origin, &half].map(|one| history.redrive(&operator(), one, 0, Proof::Gap(history.gap(1))));
+        [&origin, &half].map(|one| history.redrive(&operator(), one, 0, Proof::Gap(history.gap(3))));
     let header = history.fixture.header(now);
     let applied = decide(&mut history.fixture.clone(), &header, vec![full.clone()], &NoPostQuantum).unwrap();
     assert_eq!(codes(&applied), [Code::RedriveRejected], "the ML-DSA signature is invalid");
@@ -231,10 +187,10 @@ fn an_event_above_the_limit_of_the_chain_does_not_come_in_by_a_redrive() {
     let mut genesis = genesis(&Setup { accounts: vec![det.clone(), operator()], ..Setup::default() });
     genesis.limits.event_bytes = 1024;
     let mut history = History::new(chain_of(genesis));
-    let far = SPAN + 2048;
+    history.block(NOW - 1, vec![limit_chunks(&history.fixture, 1)]);
     let item_for = |seq, at| signed(&det, &event(&det, 0, seq, at, "mailbox", "x@y"));
-    history.block(NOW, vec![item_for(far, NOW)]);
-    history.block(NOW + 600_000, vec![item_for(far, NOW)]);
+    history.block(NOW, vec![item_for(2000, NOW)]);
+    history.block(NOW + 600_000, vec![item_for(3000, NOW)]);
     history.block(NOW + 600_001, vec![]);
     let sized = |payload: usize| {
         with_payload(event(&det, 0, 7, NOW, "user", "mallory"), "text/plain", vec![b'x'; payload])
@@ -243,7 +199,7 @@ fn an_event_above_the_limit_of_the_chain_does_not_come_in_by_a_redrive() {
     let fitting = 1024 - (bytes(&sized(500)) - 500);
     assert_eq!((bytes(&sized(fitting)), bytes(&sized(fitting + 1))), (1024, 1025));
     let ask = |attempt, event: &Event| {
-        history.redrive(&operator(), &signed(&det, event), attempt, Proof::Gap(history.gap(0)))
+        history.redrive(&operator(), &signed(&det, event), attempt, Proof::Gap(history.gap(1)))
     };
     let items = vec![ask(0, &sized(fitting + 1)), ask(1, &sized(fitting))];
     assert_eq!(codes(&history.block(NOW + 600_002, items)), [Code::RedriveRejected, Code::RedriveApplied]);

@@ -208,7 +208,6 @@ fn reused_public_key_is_refused() {
         mixed(&fresh, &det.key.key_list),
         with_key(&node.ed25519.0),
         with_key(&node.libp2p.0),
-        with_halves(Algorithm::MlDsa44, &node.ml_dsa_44.0),
         with_halves(Algorithm::MlDsa65, &node.ml_dsa_65.0),
     ];
     for key_list in taken {
@@ -225,11 +224,14 @@ fn reused_public_key_is_refused() {
 fn validator_with_a_reused_key_is_refused() {
     let det = Account::producer("det-1", "acme");
     let of = |key_list: &KeyList, algorithm| key_list.key(algorithm).unwrap().to_vec();
-    let mut cases = vec![validator("node-5"); 4];
+    let shared = validator("node-6").ml_dsa_65;
+    let classical = (Algorithm::Ed25519, of(&det.key.key_list, Algorithm::Ed25519));
+    let keys = KeyList::new(vec![classical, (Algorithm::MlDsa65, shared.0.to_vec())]).unwrap();
+    let det = with_key_list(&det, keys);
+    let mut cases = vec![validator("node-5"); 3];
     cases[0].ed25519.0 = of(&det.key.key_list, Algorithm::Ed25519).try_into().unwrap();
     cases[1].libp2p.0 = of(&key_list("admin-3"), Algorithm::Ed25519).try_into().unwrap();
-    cases[2].ml_dsa_44.0 = of(&key_list("admin-3"), Algorithm::MlDsa44).try_into().unwrap();
-    cases[3].ml_dsa_44.0 = of(&det.key.key_list, Algorithm::MlDsa44).try_into().unwrap();
+    cases[2].ml_dsa_65 = shared;
     for one in cases {
         let mut fixture = fixture(&[&det]);
         assert_eq!(act(&mut fixture, 1, &[validators(&[], &[one])]), [Code::GovernanceKeyExists]);

@@ -117,7 +117,7 @@ values! {
     Kid = Self(max());
     ItemId = Self(max());
     DecisionHash = Self(max());
-    Secret = Self::FIRST;
+    Secret = Self::ZERO;
     KeyList = Self::new(Algorithm::ALL.map(|algorithm| (algorithm, vec![1; algorithm.key_bytes()])).into()).unwrap();
     ValidatorSet = Self::new(vec![Validator { name: max(), ..validator("node") }; VALIDATORS_MAX]).unwrap();
     Parameters = parameters();
@@ -131,7 +131,7 @@ structs! {
     Enforcement { height, changed_height, outputs, kinds, failed, failures, paused_until_ms, exceptions }
     EnforcementFailure { output, kind, value, reason }
     Entry { kid, event, weight, at_ms }
-    Grant { role, tenant, clearance, layer, device, expires_ms }
+    Grant { role, tenant, clearance, layer, device, expires_ms, types }
     PolicyId { tenant, name }
     PublishedScore { at_ms, scores }
     Rate { amount, period_ms }
@@ -155,7 +155,7 @@ structs! {
     rows::Cause {
         policy, revision, clause, count, is_distinct, span_ms, offence, score, is_migrated, cited, keys, payer, partners
     }
-    rows::Chunk { bits, created_ms }
+    rows::Chunk { bits, since_ms }
     rows::Conduct { rules, refuted, quarantined, streams, markers, room }
     rows::Due { at_ms, key }
     rows::EpochRow { root, set, protocol }
@@ -176,7 +176,7 @@ structs! {
     rows::PrincipalRow { revision, grants, api_keys, issued_after_ms, suspended }
     rows::RecentRoots { height, history_root, audit_size, audit_root, anchor, settled_ms }
     rows::Redriven { attempts, applied }
-    rows::Reported { seq, at_ms, supported, log_size }
+    rows::Reported { seq, at_ms, supported }
     rows::Review { from }
     rows::RightsRevision { changes, roles }
     rows::RoleRow { revision, inherits; permissions: Permissions::of(&Permission::ALL) }
@@ -188,7 +188,7 @@ structs! {
     }
     rows::ScopeRow { scope, rules }
     rows::SeenTransaction { height }
-    rows::Stream { low, top, beyond_since_ms, unreported, above, marked_from, newest }
+    rows::Stream { low, top, chunks, full, passed_ms, unreported, groups, marked_from, newest }
     rows::Tenant { name }
     rows::Terms { from, types, standing_bp, groups; demand: Demand::AllKeys; reach: Reach::AllTenants }
     rows::TicketRow { kid, scope, count, used, expires_ms, peers, withdrawn }

@@ -40,6 +40,7 @@ mod totality;
 mod upgrades;
 mod verdicts;
 mod whatif;
+mod windows;
 mod years;
 
 use cybermesh_executor::applied::Applied;

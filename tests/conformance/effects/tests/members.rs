@@ -139,7 +139,7 @@ fn sets_that_are_not_safe_are_refused() {
     let mut another = validator("node-6");
     another.name = cybermesh_proto::wire::Text::new("node-4").unwrap();
     let mut weak = validator("node-5");
-    weak.ml_dsa_44.0 = [0; 1312];
+    weak.ml_dsa_65.0 = [0; 1952];
     let cases = [
         ("three are too few", validators(&["node-1"], &[])),
         ("an unknown name", validators(&["node-9"], &[validator("node-5")])),

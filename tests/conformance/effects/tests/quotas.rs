@@ -68,14 +68,15 @@ fn applied_finding_pays_its_share_of_the_signatures_and_a_dead_letter_or_evidenc
 #[test]
 fn only_an_event_that_uses_its_sequence_number_is_charged() {
     let mut site = Site::with(&format!("{SEVEN}, {}", on_failure("action: deny")));
+    site.set("chunks_max", 1);
     let denied = site.event("det", EVE);
-    let ahead = Event { created_at_ms: site.now + HOUR, ..site.event("det", EVE) };
+    let ahead = Event { seq: 1 << 20, created_at_ms: site.now + HOUR, ..site.event("det", EVE) };
     assert_eq!(site.send(&[denied.clone(), ahead]), [Code::PolicyDenied, Code::EventDatedAhead]);
     let taken = Event { severity_id: 2, ..denied.clone() };
     let beyond = Event { seq: 1 << 40, ..denied.clone() };
     assert_eq!(
         site.send(&[denied, taken, beyond]),
-        [Code::EventSeqUsed, Code::EventSeqTaken, Code::EventBeyondSpan]
+        [Code::EventSeqUsed, Code::EventSeqTaken, Code::EventWindowFull]
     );
     assert_eq!(used(&site), ["acme/ssh 0 det: 2"]);
 }

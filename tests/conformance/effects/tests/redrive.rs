@@ -18,6 +18,8 @@ use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 
+use crate::windows::limit_chunks;
+
 const NOW: u64 = BEGIN_MS + 1000;
 
 fn operator() -> Account {
@@ -131,16 +133,17 @@ fn attempts_are_consecutive_and_limited_to_five() {
 fn applied_or_duplicate_event_cannot_be_redriven() {
     let det = Account::producer("det-1", "acme");
     let mut history = history(&[&det, &operator()]);
+    history.block(NOW - 1, vec![limit_chunks(&history.fixture, 1)]);
     let [good, late] =
-        [(1, NOW), (2, 0)].map(|(seq, at)| signed(&det, &event(&det, 0, seq, at, "user", "mallory")));
+        [(1, NOW), (2000, 0)].map(|(seq, at)| signed(&det, &event(&det, 0, seq, at, "user", "mallory")));
     let beyond = signed(&det, &event(&det, 0, 1 << 40, NOW, "user", "mallory"));
     let items = vec![good.clone(), late.clone(), good.clone(), beyond.clone()];
     let applied = history.block(NOW, items);
-    let expected = [Code::EventApplied, Code::EventAppliedLate, Code::EventSeqUsed, Code::EventBeyondSpan];
+    let expected = [Code::EventApplied, Code::EventAppliedLate, Code::EventSeqUsed, Code::EventWindowFull];
     assert_eq!(codes(&applied), expected);
     history.block(NOW + 1, vec![]);
     for (index, origin) in [(0, &good), (1, &late), (2, &good), (3, &beyond)] {
-        let proof = Proof::Rejection(history.rejection(1, index));
+        let proof = Proof::Rejection(history.rejection(2, index));
         let redrive = history.redrive(&operator(), origin, 0, proof);
         assert_eq!(code(&mut history, NOW + 9, redrive), Code::RedriveProof, "{index}");
     }
@@ -186,7 +189,7 @@ fn a_proof_that_was_altered_in_any_part_proves_nothing() {
         encode_canonical(&decision)
     };
     let own = TxLeaf { item: origin.clone(), ..decode_canonical(&good.leaf).unwrap() };
-    let (own_leaf, own_root) = (encode_canonical(&own), own.hash());
+    let (own_leaf, own_root) = (encode_canonical(&own), own.hash().unwrap());
     let cases = [
         ("another event", alter(&|proof| proof.leaf = own_leaf.clone())),
         (

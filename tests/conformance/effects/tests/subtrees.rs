@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cybermesh_effects::Setup;
+use cybermesh_effects::chain::genesis;
 use cybermesh_effects::items::{signed, signed_with_byte};
 use cybermesh_effects::scenario::Scenario;
+use cybermesh_effects::system_items::chain_of;
 use cybermesh_executor::applied::{Applied, OutboundBody};
 use cybermesh_executor::block::{Parent, apply};
 use cybermesh_executor::tree::{TreeView as _, prove_entry};
@@ -46,6 +49,20 @@ fn nonces(applied: &Applied) -> Vec<Vec<u8>> {
 fn finding_of_b(tenants: &mut Tenants, byte: u8) -> Item {
     let event = tenants.event("b-1", &user("bob"));
     signed_with_byte(&account("b-1"), &event, &[Algorithm::Ed25519, Algorithm::MlDsa44], byte)
+}
+
+#[test]
+fn first_salts_cannot_be_guessed_without_the_nonce_of_the_genesis() {
+    let [real, guessed] = [1, 2].map(|byte| {
+        let mut genesis = genesis(&Setup { protected: vec![("user", "root")], ..Setup::default() });
+        genesis.nonce.0[0] = byte;
+        chain_of(genesis)
+    });
+    assert_ne!(real.parent.state_root, guessed.parent.state_root);
+    assert_ne!(real.rows(Space::Secret), guessed.rows(Space::Secret));
+    for ((_, own), (_, other)) in real.store.tree().entries().zip(guessed.store.tree().entries()) {
+        assert_ne!(own.salt, other.salt);
+    }
 }
 
 #[test]

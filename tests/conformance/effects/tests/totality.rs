@@ -134,15 +134,10 @@ fn numbers_at_their_limits_have_a_code_and_move_nothing_else() {
     let with = |stream, seq, at| signed(&det, &event(&det, stream, seq, at, "user", "mallory"));
     let items = vec![with(0, 1, NOW), with(0, most, NOW), with(u32::MAX, 1, 0), with(1, 1, (1 << 53) - 1)];
     let applied = fixture.batches(NOW, vec![items]);
-    let expected = [Code::EventApplied, Code::EventBeyondSpan, Code::EventAppliedLate, Code::EventDatedAhead];
+    let expected = [Code::EventApplied, Code::EventApplied, Code::EventAppliedLate, Code::EventDatedAhead];
     assert_eq!(codes(&applied), expected);
-    let later = NOW + 600_000;
-    assert_eq!(
-        fixture.block(later, vec![with(0, most, later)]),
-        [Code::EventApplied],
-        "the window has moved"
-    );
-    assert_eq!(fixture.block(later, vec![with(0, most, later), with(0, 2, later)]), [Code::EventSeqUsed; 2]);
+    let again = fixture.block(NOW + 1, vec![with(0, most, NOW), with(0, 2, NOW)]);
+    assert_eq!(again, [Code::EventSeqUsed, Code::EventApplied]);
 }
 
 #[test]

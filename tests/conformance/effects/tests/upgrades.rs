@@ -1,33 +1,34 @@
 //! Tests the reports of version ranges, the activation of a version, and the rules that differ between versions.
 
 use cybermesh_effects::chain::BEGIN_MS;
-use cybermesh_effects::items::{event, governance, signed};
+use cybermesh_effects::items::{event, governance, signed, with_rule_request};
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::{decide, range_report, upgrade, validators};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::outlook;
-use cybermesh_executor::{log_report, reachability, window};
+use cybermesh_executor::{log_report, reachability};
 use cybermesh_fixtures::fake::{AcceptAll, validator};
-use cybermesh_model::rows::{self, EpochRow, Reported, Space, keys};
+use cybermesh_model::rows::{self, EpochRow, Marker, Space, keys};
 use cybermesh_model::{policy, redrive, score};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::planted::{Fault, plant};
-use cybermesh_proto::wire::{decode_canonical, encode_canonical};
+use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Supported};
 
 const APPLIED: Code = Code::GovernanceApplied;
 const OLD: Code = Code::GovernanceUpgradeOld;
 const UNSUPPORTED: Code = Code::GovernanceUpgradeUnsupported;
 
-fn producer() -> Account {
-    Account::producer("det-1", "acme")
+fn operator() -> Account {
+    Account::operator("ann", "acme")
 }
 
 /// Returns a chain of `n` validators, executed by a program that supports the versions up to `max`.
 fn chain(n: usize, max: u32) -> TestChain {
-    let mut chain = TestChain::new(&Setup { n, accounts: vec![producer()], ..Setup::default() });
+    let mut chain = TestChain::new(&Setup { n, accounts: vec![operator()], ..Setup::default() });
     chain.chain = chain.chain.with_supported(Supported::up_to(max));
     chain
 }
@@ -63,158 +64,161 @@ fn versions(applied: &Applied) -> (u32, u32) {
     (applied.decision.protocol_version, applied.decision.next_protocol_version)
 }
 
-fn reported(chain: &TestChain, index: usize) -> Reported {
-    let validator = chain.trusted.genesis().validators.iter().nth(index).unwrap();
-    chain.row(&keys::by_validator(Space::Reported, validator)).unwrap()
-}
-
-/// Returns the outcomes of events that are 10 s, 40 s and 120 s old.
+/// Returns the outcomes of commands that are 120 s, 240 s and 300 s old.
 fn aged(chain: &mut TestChain, stream: u32) -> Vec<Code> {
-    let (account, now) = (producer(), now(chain));
+    let (account, now) = (operator(), now(chain));
+    let request =
+        RuleRequest { scope: "acme".into(), ttl_ms: 3_600_000, reason: "test".into(), ..Default::default() };
     let item = |(seq, age_ms): (u64, u64)| {
-        signed(&account, &event(&account, stream, seq, now - age_ms, "ip", "203.0.113.7"))
+        let event = event(&account, stream, seq, now - age_ms, "ip", "203.0.113.7");
+        signed(&account, &with_rule_request(event, "Rule.Deny.v1", &request))
     };
-    chain.block(now, (1..).zip([10_000, 40_000, 120_000]).map(item).collect())
+    chain.block(now, (1..).zip([120_000, 240_000, 300_000]).map(item).collect())
 }
 
 #[test]
 fn upgrade_ends_the_epoch_with_the_same_validators_and_is_audited() {
-    let mut chain = chain(4, 18);
-    report(&mut chain, &[18; 4]);
+    let mut chain = chain(4, 2);
+    report(&mut chain, &[2; 4]);
     let header = chain.header(now(&chain));
-    let applied = govern(&mut chain, vec![upgrade(18, false)]);
+    let applied = govern(&mut chain, vec![upgrade(2, false)]);
     let set = chain.trusted.genesis().validators.clone();
-    assert_eq!((codes(&applied), versions(&applied)), (vec![APPLIED], (17, 18)));
+    assert_eq!((codes(&applied), versions(&applied)), (vec![APPLIED], (1, 2)));
     assert_eq!((applied.next.as_ref(), applied.decision.next_validator_set_hash), (Some(&set), set.hash()));
     assert_eq!(outlook(&chain.store, &chain.chain, &AcceptAll, &header).unwrap().next, applied.next);
     let row: EpochRow = chain.row(&keys::epoch(chain.epoch)).unwrap();
-    assert_eq!((chain.epoch.get(), row.root, row.protocol), (1, applied.decision.height, 18));
+    assert_eq!((chain.epoch.get(), row.root, row.protocol), (1, applied.decision.height, 2));
     let leaf: AuditLeaf = decode_canonical(&applied.audit_leaves[0]).unwrap();
     let AuditEntry::GovernanceChange(change) = leaf.entry else { panic!("{leaf:?}") };
-    assert_eq!((change.action.as_str(), change.name.as_str()), ("upgrade", "18"));
+    assert_eq!((change.action.as_str(), change.name.as_str()), ("upgrade", "2"));
     let applied = govern(&mut chain, vec![validators(&[], &[validator("node-5")])]);
-    assert_eq!(versions(&applied), (18, 18), "a change of validators keeps the version");
+    assert_eq!(versions(&applied), (2, 2), "a change of validators keeps the version");
 }
 
 #[test]
 fn upgrade_needs_all_validators_and_with_force_a_quorum() {
-    let mut chain = chain(7, 19);
-    assert_eq!(outcome(&mut chain, 18, true), UNSUPPORTED, "no validator has reported");
-    report(&mut chain, &[19, 19, 19, 19, 18, 18]);
-    assert_eq!(outcome(&mut chain, 18, false), UNSUPPORTED, "the seventh has not reported");
-    assert_eq!(outcome(&mut chain, 19, true), UNSUPPORTED, "four of seven are no quorum");
-    report(&mut chain, &[19, 19, 19, 19, 19, 18, 17]);
-    assert_eq!(outcome(&mut chain, 18, false), UNSUPPORTED, "the seventh has the old program");
-    assert_eq!(outcome(&mut chain, 19, true), APPLIED, "a version may be skipped");
+    let mut chain = chain(7, 3);
+    assert_eq!(outcome(&mut chain, 2, true), UNSUPPORTED, "no validator has reported");
+    report(&mut chain, &[3, 3, 3, 3, 2, 2]);
+    assert_eq!(outcome(&mut chain, 2, false), UNSUPPORTED, "the seventh has not reported");
+    assert_eq!(outcome(&mut chain, 3, true), UNSUPPORTED, "four of seven are no quorum");
+    report(&mut chain, &[3, 3, 3, 3, 3, 2, 1]);
+    assert_eq!(outcome(&mut chain, 2, false), UNSUPPORTED, "the seventh has the old program");
+    assert_eq!(outcome(&mut chain, 3, true), APPLIED, "a version may be skipped");
 }
 
 #[test]
 fn no_upgrade_leads_back_or_to_the_active_version() {
-    let mut chain = chain(4, 19);
-    report(&mut chain, &[19; 4]);
-    assert_eq!([16, 17].map(|version| outcome(&mut chain, version, true)), [OLD; 2]);
-    let applied = govern(&mut chain, vec![upgrade(19, false), upgrade(18, false), upgrade(19, true)]);
-    assert_eq!((codes(&applied), versions(&applied)), (vec![APPLIED, OLD, OLD], (17, 19)));
-    assert_eq!(outcome(&mut chain, 18, false), OLD);
+    let mut chain = chain(4, 3);
+    report(&mut chain, &[3; 4]);
+    assert_eq!(outcome(&mut chain, 1, true), OLD);
+    let applied = govern(&mut chain, vec![upgrade(3, false), upgrade(2, false), upgrade(3, true)]);
+    assert_eq!((codes(&applied), versions(&applied)), (vec![APPLIED, OLD, OLD], (1, 3)));
+    assert_eq!(outcome(&mut chain, 2, false), OLD);
 }
 
 #[test]
 fn upgrade_and_changes_of_validators_in_one_block_yield_one_epoch_change() {
-    let mut ready = chain(5, 18);
-    report(&mut ready, &[18, 18, 18, 18, 17]);
+    let mut ready = chain(5, 2);
+    report(&mut ready, &[2, 2, 2, 2, 1]);
     let (add, remove) = (validators(&[], &[validator("node-6")]), |name| validators(&[name], &[]));
     for (actions, expected, n, version) in [
-        (vec![remove("node-5"), upgrade(18, false)], vec![APPLIED; 2], 4, 18),
-        (vec![upgrade(18, true), remove("node-1")], vec![APPLIED; 2], 4, 18),
+        (vec![remove("node-5"), upgrade(2, false)], vec![APPLIED; 2], 4, 2),
+        (vec![upgrade(2, true), remove("node-1")], vec![APPLIED; 2], 4, 2),
         // A joining validator has not reported yet.
-        (vec![remove("node-5"), add.clone(), upgrade(18, false)], vec![APPLIED, APPLIED, UNSUPPORTED], 5, 17),
-        (vec![upgrade(18, true), add.clone()], vec![APPLIED, UNSUPPORTED], 5, 18),
-        (vec![add, remove("node-6"), upgrade(18, true)], vec![APPLIED; 3], 5, 18),
+        (vec![remove("node-5"), add.clone(), upgrade(2, false)], vec![APPLIED, APPLIED, UNSUPPORTED], 5, 1),
+        (vec![upgrade(2, true), add.clone()], vec![APPLIED, UNSUPPORTED], 5, 2),
+        (vec![add, remove("node-6"), upgrade(2, true)], vec![APPLIED; 3], 5, 2),
     ] {
         let mut chain = ready.clone();
         let applied = govern(&mut chain, actions);
-        assert_eq!((codes(&applied), versions(&applied)), (expected, (17, version)));
+        assert_eq!((codes(&applied), versions(&applied)), (expected, (1, version)));
         assert_eq!((applied.next.unwrap().n(), chain.epoch.get()), (n, 1));
     }
 }
 
 #[test]
 fn removal_after_a_forced_upgrade_must_leave_a_quorum_that_supports_it() {
-    let mut chain = chain(7, 18);
-    report(&mut chain, &[18; 5]);
+    let mut chain = chain(7, 2);
+    report(&mut chain, &[2; 5]);
     let actions =
-        vec![upgrade(18, true), validators(&["node-1", "node-2"], &[]), validators(&["node-7"], &[])];
+        vec![upgrade(2, true), validators(&["node-1", "node-2"], &[]), validators(&["node-7"], &[])];
     assert_eq!(codes(&govern(&mut chain, actions)), [APPLIED, UNSUPPORTED, APPLIED]);
 }
 
 #[test]
 fn lying_range_neither_causes_an_upgrade_nor_prevents_a_forced_one() {
-    let lies =
-        [(0, u32::MAX), (0, 0), (19, 17), (u32::MAX, u32::MAX)].map(|(min, max)| Supported { min, max });
+    let lies = [(0, u32::MAX), (0, 0), (3, 1), (u32::MAX, u32::MAX)].map(|(min, max)| Supported { min, max });
     for lie in lies {
-        let mut chain = chain(4, 18);
-        report(&mut chain, &[18; 3]);
+        let mut chain = chain(4, 2);
+        report(&mut chain, &[2; 3]);
         let item = range_report(&chain, 3, 1, lie);
         assert_eq!(chain.block(now(&chain), vec![item]), [Code::ReportApplied]);
-        assert_eq!([19, u32::MAX].map(|version| outcome(&mut chain, version, true)), [UNSUPPORTED; 2]);
-        assert_eq!(outcome(&mut chain, 18, true), APPLIED);
-        assert_eq!(versions(&govern(&mut chain, Vec::new())), (18, 18));
+        assert_eq!([3, u32::MAX].map(|version| outcome(&mut chain, version, true)), [UNSUPPORTED; 2]);
+        assert_eq!(outcome(&mut chain, 2, true), APPLIED);
+        assert_eq!(versions(&govern(&mut chain, Vec::new())), (2, 2));
     }
 }
 
 #[test]
 fn changed_range_counts_at_once_but_adds_no_audit_leaf() {
-    let mut chain = chain(4, 18);
+    let mut chain = chain(4, 2);
     let first = now(&chain);
-    report(&mut chain, &[18; 4]);
+    report(&mut chain, &[2; 4]);
     let mut send = |after_ms, seq, max| {
         let item = range_report(&chain, 3, seq, Supported::up_to(max));
         let applied = chain.batches(first + after_ms, vec![vec![item]]);
         (codes(&applied)[0], applied.audit_leaves.len())
     };
-    assert_eq!(send(1, 2, 18), (Code::ReportStale, 0));
-    assert_eq!(send(2, 3, 19), (Code::ReportApplied, 0));
-    assert_eq!(send(3, 3, 18), (Code::ReportStale, 0), "a replay cannot restore a range");
-    assert_eq!(send(30_000, 4, 19), (Code::ReportApplied, 1), "a change does not restart the interval");
-    assert_eq!(send(30_001, 5, 17), (Code::ReportApplied, 0));
-    assert_eq!(outcome(&mut chain, 18, false), UNSUPPORTED, "the old program has returned");
+    assert_eq!(send(1, 2, 2), (Code::ReportStale, 0));
+    assert_eq!(send(2, 3, 3), (Code::ReportApplied, 0));
+    assert_eq!(send(3, 3, 2), (Code::ReportStale, 0), "a replay cannot restore a range");
+    assert_eq!(send(30_000, 4, 3), (Code::ReportApplied, 1), "a change does not restart the interval");
+    assert_eq!(send(30_001, 5, 1), (Code::ReportApplied, 0));
+    assert_eq!(outcome(&mut chain, 2, false), UNSUPPORTED, "the old program has returned");
 }
 
 #[test]
 fn old_program_executes_the_activation_but_no_later_block() {
-    let [mut old, mut new] = [17, 19].map(|max| chain(4, max));
+    let [mut old, mut new] = [1, 3].map(|max| chain(4, max));
     let [by_old, by_new] = [&mut old, &mut new].map(|chain| {
-        report(chain, &[18; 4]);
-        govern(chain, vec![upgrade(18, false)])
+        report(chain, &[2; 4]);
+        govern(chain, vec![upgrade(2, false)])
     });
     assert_eq!(by_old, by_new);
     let header = old.header(now(&old));
     let fault = decide(&mut old, &header, Vec::new(), &AcceptAll).unwrap_err().to_string();
-    assert!(fault.ends_with("protocol version 18, but this program supports 17"), "{fault}");
+    assert!(fault.ends_with("protocol version 2, but this program supports 1"), "{fault}");
     assert!(decide(&mut new, &header, Vec::new(), &AcceptAll).is_ok());
 }
 
 #[test]
 fn effect_changes_with_the_epoch_and_not_with_the_program() {
-    let (timely, late) = (Code::EventApplied, Code::EventAppliedLate);
-    let mut chain = chain(4, 19);
-    report(&mut chain, &[19; 4]);
+    let (timely, late) = (Code::EventApplied, Code::CommandExpired);
+    let mut chain = chain(4, 3);
+    report(&mut chain, &[3; 4]);
     assert_eq!(aged(&mut chain, 0), [timely; 3]);
-    assert_eq!(outcome(&mut chain, 18, false), APPLIED);
+    assert_eq!(outcome(&mut chain, 2, false), APPLIED);
     assert_eq!(aged(&mut chain, 1), [timely, timely, late]);
-    assert_eq!(outcome(&mut chain, 19, false), APPLIED);
+    assert_eq!(outcome(&mut chain, 3, false), APPLIED);
     assert_eq!(aged(&mut chain, 2), [timely, late, late]);
 }
 
 #[test]
-fn old_row_stays_readable_and_is_rewritten_when_touched() {
-    let mut chain = chain(4, 18);
-    report(&mut chain, &[18; 4]);
-    let before = reported(&chain, 1);
-    assert_eq!(encode_canonical(&before), encode_canonical(&(1, before.at_ms, (17, 18))));
-    assert_eq!(outcome(&mut chain, 18, false), APPLIED);
-    report(&mut chain, &[18]);
-    assert_eq!((reported(&chain, 0).log_size, reported(&chain, 1)), (Some(3), before));
+fn old_row_keeps_its_lifetime_and_a_new_row_gets_that_of_its_version() {
+    let mut chain = chain(4, 2);
+    report(&mut chain, &[2; 4]);
+    let before_ms = now(&chain);
+    aged(&mut chain, 0);
+    assert_eq!(outcome(&mut chain, 2, false), APPLIED);
+    let after_ms = now(&chain);
+    aged(&mut chain, 1);
+
+    let markers = chain.rows(Space::Markers);
+    let ends = markers.iter().map(|(key, _)| chain.row::<Marker>(key).unwrap().expires_ms);
+    let mut ends = Vec::from_iter(ends);
+    ends.sort_unstable();
+    assert_eq!(ends, [after_ms + 65 * 60_000, before_ms + 121 * 60_000]);
 }
 
 #[test]
@@ -232,10 +236,10 @@ fn random_blocks_have_one_result_in_every_program_unless_a_rule_is_read_from_the
         );
         chain.parent
     };
-    let expected = run(17);
-    assert_eq!(run(19), expected);
+    let expected = run(1);
+    assert_eq!(run(3), expected);
     plant(Some(Fault::RuleFromBuild));
-    let faulty = run(19);
+    let faulty = run(3);
     plant(None);
     assert_ne!(faulty, expected);
 }
@@ -244,8 +248,8 @@ fn random_blocks_have_one_result_in_every_program_unless_a_rule_is_read_from_the
 #[test]
 fn constants_of_the_executor_are_those_of_the_first_release() {
     assert_eq!(
-        (window::SPAN, rows::CHUNK_SEQS, rows::GROUP_SEQS, rows::STREAMS_MAX),
-        (1 << 19, 1024, 32, 64)
+        (rows::GROUPS_KEPT, rows::CHUNK_SEQS, rows::GROUP_SEQS, rows::STREAMS_MAX),
+        (2048, 1024, 32, 64)
     );
     assert_eq!((rows::SCOPES_MAX, rows::STEPS_MAX, rows::RecentRoots::KEPT), (10_000, 16, 4096));
     assert_eq!((policy::CLAUSES_MAX, policy::POLICIES_MAX, policy::COUNT_MAX), (64, 20, 100));

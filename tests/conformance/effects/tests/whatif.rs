@@ -432,3 +432,12 @@ fn candidate_that_the_chain_would_refuse_is_refused() {
     second_weight.id.name = cybermesh_proto::wire::Text::new("other").unwrap();
     assert!(matches!(past.try_whatif(second_weight, UNLIMITED), Err(WhatIfError::Candidate(_))));
 }
+
+#[test]
+fn block_of_an_unknown_protocol_version_is_not_replayed() {
+    let mut past = Past::new(&policy(LIVE));
+    past.report(ATTACKER, 1);
+    past.history.decisions.last_mut().unwrap().protocol_version = u32::MAX;
+    let error = past.try_whatif(policy(LIVE), UNLIMITED).err();
+    assert!(matches!(error, Some(WhatIfError::Event(refusal)) if refusal.code == Code::ProtocolTooNew));
+}

@@ -252,7 +252,10 @@ fn continued_chain_keeps_the_secret_and_the_tenants() {
     let old = chain();
     let items = vec![govern(&old, register(&Account::producer("late", "globex")))];
     let chain = continued_after(old, items);
-    assert_ne!(chain.row::<Secret>(&keys::single(Space::Secret)).unwrap(), Secret::FIRST);
+    assert_ne!(
+        chain.row::<Secret>(&keys::single(Space::Secret)).unwrap(),
+        Secret::first(chain.trusted.genesis())
+    );
     assert_eq!([Space::Tenants, Space::RuleCounts].map(|space| count(&chain, space)), [3, 3]);
 }
 

@@ -3,9 +3,8 @@
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from cybermesh.access import tenant_of
-
 from . import offers
+from .access import tenant_of
 from .encoding import key_of
 from .policies import ENABLED, SHADOW
 from .protection import family_of, is_wider, site_of

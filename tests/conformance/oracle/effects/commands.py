@@ -7,7 +7,7 @@ from .encoding import key_of
 AGE_MAX_MS = 3_600_000
 MARKER_MS = 121 * 60_000
 MARKERS_MAX = 250_000
-MARKERS_SPACE = 44
+MARKERS_SPACE = 40
 # The results that write a marker. None stands for an applied command.
 MARKED = (None, "verdict.recorded", "rule.unknown")
 

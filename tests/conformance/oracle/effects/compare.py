@@ -28,7 +28,7 @@ class Comparison:
         self.snapshot = rows.snapshot(self.state)
         self.blocks = self.events = 0
         self.rows, self.outcomes = Counter(), Counter()
-        self.tree = Tree()
+        self.tree = Tree(trace.take_bytes(genesis, "nonce", 32))
         self._tree("genesis", trace.take(genesis, "tree", dict))
 
     def block(self, plain) -> None:

@@ -4,9 +4,9 @@ from collections import Counter
 from hashlib import sha256
 from struct import pack
 
-from cybermesh.access import tenant_of
 from cybermesh.keys import ED25519
 
+from .access import tenant_of
 from .commands import markers_of
 from .encoding import encode, key_of
 from .offers import OFFERS_SPACE
@@ -14,10 +14,10 @@ from .rules import row_key
 from .silence import REACHABILITY
 from .state import subject_key
 
-RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = 11, 12, 29, 31, 32, 33, 34, 35, 36
-ACTIVITY, USAGE, PENDING, REVIEW, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS = 39, 40, 41, 42, 21, 7, 10, 44, 45
+RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = 11, 12, 25, 27, 28, 29, 30, 31, 32
+ACTIVITY, USAGE, PENDING, REVIEW, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS = 35, 36, 37, 38, 20, 7, 10, 40, 41
 SPACES = RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK, ACTIVITY, USAGE, PENDING, REVIEW
-SOURCES, SOURCE_COUNTS = 47, 48
+SOURCES, SOURCE_COUNTS = 43, 44
 SPACES += SOURCES, SOURCE_COUNTS, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS, OFFERS_SPACE
 
 

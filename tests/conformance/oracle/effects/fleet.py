@@ -6,12 +6,13 @@ A trace has dummy signatures, so the reference checks only that an agent has sig
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
-from cybermesh.access import tenant_of
-from cybermesh.agents import ENFORCED, ENROL, read_payload
+from cybermesh.event_rules import ENFORCED, ENROL
 from cybermesh.keys import ED25519, KeyList
 from cybermesh.refusal import Refusal
 from cybermesh.schema import decode_canonical
 
+from .access import tenant_of
+from .agent_events import read_payload
 from .keys import Key
 from .silence import ABSENT, Silence
 

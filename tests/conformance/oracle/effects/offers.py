@@ -2,15 +2,14 @@
 
 from typing import NamedTuple
 
-from cybermesh.access import ALL_TENANTS, is_tenant
-
+from .access import ALL_TENANTS, is_tenant
 from .encoding import key_of
 from .protection import family_of
 from .rules import REQUESTED, SUSPEND, Rule, is_entry
 from .slots import BUDGETS_SPACE, DAY_MS, new_budget
 from .subjects import contains, network
 
-OFFERS_SPACE = 46
+OFFERS_SPACE = 42
 HOURLY_MAX, KEY_HOURLY_MAX, MATCHING_MAX = 2_000, 1_500, 64
 
 

@@ -7,8 +7,7 @@ import json
 import re
 from dataclasses import dataclass
 
-from cybermesh.access import ALL_TENANTS
-
+from .access import ALL_TENANTS
 from .errors import TraceError
 from .protection import Protection
 

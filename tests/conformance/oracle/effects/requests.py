@@ -3,11 +3,12 @@
 from dataclasses import replace
 from hashlib import sha256
 
-from cybermesh.access import ALL_TENANTS, is_path, is_short_name, tenant_of
+from cybermesh.event_rules import is_short_name
 from cybermesh.messages import text_is_clean
-from cybermesh.protobuf import BYTES, ENUM, STRING, UINT32, UINT64, Field, Message, DecodeError, decode
+from cybermesh.protobuf import BYTES, ENUM, STRING, UINT32, UINT64, DecodeError, Field, Message, decode
 
 from . import offers
+from .access import ALL_TENANTS, is_path, tenant_of
 from .automatic import obsolescence
 from .commands import in_order
 from .protection import is_wider

@@ -3,8 +3,7 @@
 from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 
-from cybermesh.access import ADMINISTRATOR, FIRST_ROLES
-from cybermesh.limits import ROLES_MAX
+from .access import ADMINISTRATOR, FIRST_ROLES, ROLES_MAX
 
 
 @dataclass(frozen=True)
@@ -26,6 +25,7 @@ class Grant:
     layer: int | None
     device: str | None
     expires_ms: int | None
+    types: tuple = ()
 
 
 @dataclass(frozen=True)

@@ -10,8 +10,7 @@ from functools import cache
 from hashlib import sha256
 from typing import NamedTuple
 
-from cybermesh.access import tenant_of
-
+from .access import tenant_of
 from .encoding import encode, key_of
 from .protection import family_of
 
@@ -23,13 +22,13 @@ BLOCKING = ("deny", "quarantine")
 REQUESTED, POLICY, LIST, SHARED = "requested", "policy", "list", "shared"
 AUTOMATIC = (POLICY, SHARED)
 # The numbers of origins and actions in rows.
-ORIGINS = {REQUESTED: 2, POLICY: 3, LIST: 4, SHARED: 5}
+ORIGINS = {REQUESTED: 1, POLICY: 2, LIST: 3, SHARED: 4}
 ACTIONS = {"deny": 1, "allow": 2, "quarantine": 3, SUSPEND: 4}
 HELD_BY_POLICY, HELD_SHADOW, HELD_TOO_WIDE, HELD_TOO_MANY, HELD_APPROVAL, HELD_LIFT = range(1, 7)
 HELD_CROWDED, HELD_DOUBTED = 7, 8
 WITHOUT_CONDUCT = (HELD_SHADOW, HELD_DOUBTED)
 MADE, LIFTED, PROPOSED, ENDED = range(1, 5)
-RULES_SPACE, PENDING_SPACE = 11, 41
+RULES_SPACE, PENDING_SPACE = 11, 37
 
 
 class Cause(NamedTuple):

@@ -4,7 +4,7 @@ from .parameters import BP_SCALE
 
 DAY_MS = 86_400_000
 REFUTED_MIN = 10
-BUDGETS_SPACE = 45
+BUDGETS_SPACE = 41
 
 
 class Slots:

@@ -3,13 +3,13 @@
 from dataclasses import dataclass
 from types import SimpleNamespace
 
-from cybermesh.access import is_short_name
-from cybermesh.agents import REQUEST, envelope_rules
-from cybermesh.limits import AGENT_EVENT_BYTES_MAX, NUMBER_MAX
+from cybermesh.event_rules import is_short_name
+from cybermesh.limits import NUMBER_MAX
 from cybermesh.messages import decode_strict
 from cybermesh.protobuf import BOOL, BYTES, UINT64, Field, Message
 from cybermesh.refusal import Refusal
 
+from .agent_events import AGENT_EVENT_BYTES_MAX, REQUEST, envelope_rules
 from .silence import ABSENT
 
 SOURCES_MAX, PATH_BYTES_MAX, REPORT_BYTES_MAX = 256, 192, 1_024

@@ -6,10 +6,10 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from hashlib import sha256
 
-from cybermesh.access import ALL_TENANTS
 from cybermesh.event_rules import ENFORCED, ENROL, REPORT
 
 from . import automatic, commands, quotas, shared
+from .access import ALL_TENANTS
 from .conditions import Facts
 from .encoding import key_of
 from .findings import apply_finding, is_evidence
@@ -22,8 +22,8 @@ from .rights import Rights
 from .rules import Rules, row_key
 from .scores import HALVINGS, Subject
 from .silence import earliest
-from .sources import apply_report
 from .slots import Conduct
+from .sources import apply_report
 from .subjects import normalize
 from .verdicts import VERDICTS, apply_verdict
 from .versions import Versions

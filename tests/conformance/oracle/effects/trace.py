@@ -5,8 +5,7 @@ A missing, mistyped or unknown value raises `TraceError`.
 
 import json
 
-from cybermesh.access import ALL_TENANTS
-
+from .access import ALL_TENANTS
 from .errors import TraceError
 from .fleet import Ticket
 from .keys import Key
@@ -95,6 +94,7 @@ def _grant(plain) -> Grant:
         layer=take_optional(plain, "layer", int),
         device=take_optional(plain, "device", str),
         expires_ms=take_optional(plain, "expires_ms", int),
+        types=tuple(take_list(plain, "types", str)),
     )
 
 

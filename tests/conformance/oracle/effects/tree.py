@@ -7,7 +7,7 @@ from hashlib import sha256
 
 EMPTY = b"SPARSE_MERKLE_PLACEHOLDER_HASH__"
 SALT, AUDIT_NONCE = 1, 2
-SECRET_KEY = b"\x1e*\0"
+SECRET_KEY = b"\x1a*\0"
 # The CBOR of an array that contains 32 bytes.
 SECRET_PREFIX = b"\x81\x58\x20"
 
@@ -34,9 +34,9 @@ def _branch(leaves: list, depth: int) -> bytes:
 class Tree:
     """The rows by subtree id, the entries by tenant and subtree id, and the secret."""
 
-    def __init__(self):
+    def __init__(self, nonce: bytes):
         self.subtrees, self.entries = {}, {}
-        self.secret = bytes(32)
+        self.secret = digest(b"cybermesh/secret/v1\0", nonce)
         self.height = self.audit_size = 0
 
     def begin_block(self, signatures: list) -> None:

@@ -1,10 +1,10 @@
 """Section "Agents": tickets, enrolments, acknowledgements and silence, and their comparison in a trace."""
 
-from cybermesh.agents import ENFORCED, ENROL, MEDIA_TYPE
-from cybermesh.event_rules import REPORT
+from cybermesh.event_rules import ENFORCED, ENROL, REPORT
 from cybermesh.keys import KeyList
-from cybermesh.messages import ENFORCEMENT, ENROLMENT, SIGNATURE
+from cybermesh.messages import SIGNATURE
 from cybermesh.protobuf import encode
+from effects.agent_events import ENFORCEMENT, ENROLMENT, MEDIA_TYPE
 from effects.exact import SOURCES, exact_rows
 from effects.fleet import Ticket
 from effects.sources import SOURCE_REPORT
@@ -146,4 +146,4 @@ def transitions_and_rows_of_agents_are_compared():
     for name, other in (("peers", False), ("count", 2)):
         lines = agent_trace(PATH)
         lines[1]["block"]["items"][0]["governance"][name] = other
-        assert_equal(result_of(lines).startswith("disagree: block 1, row 20"), True)
+        assert_equal(result_of(lines).startswith("disagree: block 1, row 1c"), True)

@@ -30,7 +30,7 @@ def renewal_keeps_the_height_and_the_later_expiry():
     entry(fixture.at(5), ttl_ms=1)
     [(key, rule)] = fixture.state.rules.active.items()
     assert_equal((rule.height, rule.expires_ms, rule.priority), (0, T0 + HOUR, 100))
-    assert_equal(row_key(key), b"\x0bacme\0ip\x00203.0.113.9\0\x04\x01feed")
+    assert_equal(row_key(key), b"\x0bacme\0ip\x00203.0.113.9\0\x03\x01feed")
 
 
 def only_its_own_list_removes_an_entry():

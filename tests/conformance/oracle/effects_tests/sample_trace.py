@@ -16,6 +16,7 @@ from .fixture import CHAIN, HOUR, LISTED, ACCOUNTS, T0, event_id, kid, policy_fi
 OTHER_KID = bytes([99]) * 32
 REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
 GRANT = {"role": "viewer", "tenant": "acme", "clearance": 2, "layer": 0, "device": None, "expires_ms": T0}
+GRANT |= {"types": ["Login.*"]}
 ATTRIBUTES = dict(title="", labels={}, device_id="", schema_version=1, layer=0, clearance=0, tlp=0)
 ATTRIBUTES |= dict(size=99, signed_size=199, bare_size=50)
 
@@ -33,9 +34,9 @@ def genesis() -> dict:
     protected = [{"kind": "user", "value": "root"}]
     principals = [{"name": "cert:client", "grants": [GRANT], "api_keys": []}]
     content = {"protected": protected, "keys": keys, "principals": principals, "parameters": dict(DEFAULTS)}
-    content |= {"chain": CHAIN.hex(), "policies": [policy_file()], "protocol": 17, "validators": []}
-    tree = tree_line(Tree(), exact_rows(State(*trace.read_genesis(content))), 0)
-    return {"genesis": {"network": "lab", "tree": tree} | content}
+    content |= {"chain": CHAIN.hex(), "policies": [policy_file()], "protocol": 1, "validators": []}
+    tree = tree_line(Tree(bytes(32)), exact_rows(State(*trace.read_genesis(content))), 0)
+    return {"genesis": {"network": "lab", "nonce": bytes(32).hex(), "tree": tree} | content}
 
 
 def tree_line(tree, writes: dict, audit_leaves: int) -> dict:

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from cybermesh.access import FIRST_ROLES
+from effects.access import FIRST_ROLES
 from effects.parameters import PARAMETERS
 
 from .fixture import assert_equal

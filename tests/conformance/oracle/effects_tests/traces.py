@@ -143,7 +143,7 @@ def a_row_has_every_column_and_may_have_more():
 def missing_or_changed_row_disagrees_even_with_a_matching_root():
     for space in (SUBJECTS, CONDUCT, RULES, DUE, COUNTS, MARKERS, BUDGETS):
         for value in (None, "80"):
-            lines, tree = sample_trace(), Tree()
+            lines, tree = sample_trace(), Tree(bytes(32))
             block = lines[1]["block"]
             write = next(write for write in block["tree"]["writes"] if write["key"].startswith(f"{space:02x}"))
             write["value"] = value

@@ -1,19 +1,20 @@
 """Section 3: the replay window, its advance, and holes."""
 
-from effects.window import FULL, GROUP, GROUPS_KEPT, OTHERS_MAX, SPAN, Stream
+import random
+
+from effects.window import FULL, GROUP, GROUPS_KEPT, OTHERS_MAX, SEQ_MAX, Stream
 
 from .fixture import MINUTE, T0, Fixture, event_id, kid, assert_equal
 
 GAP = 10 * MINUTE
 AGE = 5 * MINUTE
-HALF = SPAN // 2
 
 
-def consume(stream: Stream, *seqs, now=T0) -> list:
+def consume(stream: Stream, *seqs, now=T0, chunks_max=4_096) -> list:
     """Consumes sequence numbers, all of which must be free."""
     leaves = []
     for seq in seqs:
-        outcome, more = stream.claim(seq, now, GAP)
+        outcome, more = stream.claim(seq, now, GAP, chunks_max)
         assert_equal(outcome, None)
         leaves += more
     return leaves
@@ -24,113 +25,65 @@ def bits(*seqs) -> int:
     return sum(1 << seq - 1 for seq in seqs)
 
 
-def low_advances_over_used_seqs():
+def bitmaps_go_one_at_a_time_when_the_holes_are_filled():
     stream = Stream()
-    consume(stream, 1, 2, 4, 5, 7)
-    assert_equal((stream.low, stream.ranges()), (3, [[4, 5], [7, 7]]))
-    consume(stream, 3)
-    assert_equal((stream.low, stream.ranges()), (6, [[7, 7]]))
-    for used in (1, 3, 5, 7):
-        assert_equal(stream.claim(used, T0, GAP), ("event.seq_used", []))
+    consume(stream, 1, *range(3, 2_051))
+    for seq, low, chunks in ((2, 1_025, [1, 2]), (2_051, 2_049, [2]), (2_052, 2_053, [])):
+        consume(stream, seq)
+        assert_equal((stream.low, sorted(stream.chunks)), (low, chunks))
 
 
-def a_chunk_below_low_is_forgotten():
+def jump_to_the_largest_number_closes_nothing():
     stream = Stream()
-    consume(stream, *range(1, 1_024))
-    assert_equal(list(stream.chunks), [0])
-    consume(stream, 1_024)
-    assert_equal((stream.low, list(stream.chunks), stream.highest()), (1_025, [], 1_024))
-    consume(stream, 1_026)
-    assert_equal((list(stream.chunks), stream.highest()), ([1], 1_026))
+    assert_equal(consume(stream, SEQ_MAX, 1), [])
+    bounds = [leaf[1:3] for leaf in stream.report_holes(T0 + AGE, AGE)]
+    assert_equal(bounds, [(1, 1_024), (1_025, SEQ_MAX - 1_023), (SEQ_MAX - 1_022, SEQ_MAX)])
 
 
-def the_span_ends_below_low_plus_span():
-    stream = Stream()
-    consume(stream, SPAN)
-    assert_equal(stream.low, 1)
-    assert_equal(stream.claim(SPAN + 1, T0, GAP), ("event.beyond_span", []))
-    consume(stream, 1)
-    consume(stream, SPAN + 1)
-    assert_equal(stream.low, 2)
-
-
-def the_window_moves_when_it_has_waited():
+def jump_is_reported_once_when_it_is_old():
     stream = Stream()
     consume(stream, 2)
-    assert_equal(stream.claim(SPAN + 1, T0, GAP)[0], "event.beyond_span")
-    assert_equal(stream.claim(SPAN + 9, T0 + GAP - 1, GAP)[0], "event.beyond_span")
-    leaves = consume(stream, SPAN + 1, now=T0 + GAP)
-    assert_equal(leaves, [("gap_closed", 1, 1_024, bits(2)), ("gap_closed", 1_025, HALF + 1_024, None)])
-    assert_equal((stream.low, stream.ranges(), stream.beyond_ms), (HALF + 1_025, [[SPAN + 1, SPAN + 1]], T0 + GAP))
-    assert_equal(stream.claim(3, T0, GAP)[0], "event.seq_used")
+    consume(stream, 10_241, now=T0 + 1)
+    for later, leaves in enumerate(([("gap", 1, 1_024, bits(2))], [("gap", 1_025, 10_240, None)], [])):
+        assert_equal(stream.report_holes(T0 + AGE + later, AGE), leaves)
 
 
-def the_new_start_is_a_boundary_above_seq_less_half_a_span():
-    for seq, start in ((SPAN + 1_024, 1_025), (SPAN + 1_025, 2_049), (2 * SPAN, SPAN + 1)):
+def dense_stream_with_one_hole_is_never_refused():
+    stream = Stream()
+    assert_equal(consume(stream, *range(2, 5_121), chunks_max=1), [])
+    leaves = consume(stream, *range(5_121, 5_131), now=T0 + GAP, chunks_max=1)
+    assert_equal((leaves, stream.chunks), ([("gap_closed", 1, 1_024, FULL - 1)], {}))
+
+
+def full_window_waits_and_then_closes_only_below_the_event():
+    for seq, last in ((3_000, 2_048), (9_000, 4_096)):
         stream = Stream()
-        stream.claim(seq, T0, GAP)
-        consume(stream, seq, now=T0 + GAP)
-        assert_equal(stream.low, HALF + start)
+        consume(stream, 1, 5_000)
+        consume(stream, 3, 5_001, now=T0 + GAP - 1, chunks_max=1)
+        assert_equal(stream.claim(seq, T0 + GAP - 1, GAP, 1), ("event.window_full", []))
+        leaves = consume(stream, seq, now=T0 + GAP, chunks_max=1)
+        assert_equal(leaves, [("gap_closed", 1, 1_024, bits(1, 3)), ("gap_closed", 1_025, last, None)])
 
 
-def waiting_begins_anew_when_low_changes():
-    stream = Stream()
-    assert_equal(stream.claim(SPAN + 5, T0, GAP)[0], "event.beyond_span")
-    consume(stream, 3)
-    assert_equal(stream.beyond_ms, T0)
-    consume(stream, 1, now=T0 + 1)
-    assert_equal(stream.claim(SPAN + 5, T0 + GAP, GAP)[0], "event.beyond_span")
-    assert_equal(stream.claim(SPAN + 5, T0 + 2 * GAP - 1, GAP)[0], "event.beyond_span")
-    consume(stream, SPAN + 5, now=T0 + 2 * GAP)
-
-
-def old_hole_refuses_nothing_once_a_quarter_of_the_window_is_used():
-    stream, low, above = Stream(), 1_025, SPAN // 4 + 1_000
-    farthest = low + 4 * above
-    consume(stream, *range(1, low), *range(5_121, 5_121 + above))
-    assert_equal(stream.claim(farthest + 1, T0, GAP)[0], "event.beyond_span")
-    assert_equal(consume(stream, farthest, farthest + 1), [("gap_closed", low, 5_120, None)])
-    assert_equal((stream.low, stream.ranges()), (5_121 + above, [[farthest, farthest + 1]]))
-
-
-def seqs_below_low_do_not_count_as_used():
-    stream = Stream()
-    consume(stream, 1, *range(3, 2 + SPAN // 4))
-    assert_equal(stream.claim(SPAN + 2, T0, GAP)[0], "event.beyond_span")
-
-
-def seqs_that_stay_in_the_window_do_not_advance_it():
-    stream = Stream()
-    consume(stream, *range(1_025, 2_049))
-    assert_equal(stream.claim(SPAN + 1, T0, GAP), ("event.beyond_span", []))
-
-
-def runs_without_bitmap_become_one_leaf_and_full_chunks_none():
-    stream = Stream()
-    consume(stream, *range(2 * 1_024 + 1, 3 * 1_024 + 1), 3 * 1_024 + 5)
-    seq = SPAN + 6 * 1_024
-    stream.claim(seq, T0, GAP)
-    leaves = consume(stream, seq, now=T0 + GAP)
-    expected = [("gap_closed", 1, 2_048, None), ("gap_closed", 3_073, 4_096, bits(5))]
-    assert_equal(leaves, [*expected, ("gap_closed", 4_097, HALF + 6_144, None)])
-    assert_equal(stream.low, HALF + 6_145)
-
-
-def low_grows_after_a_move():
-    stream = Stream()
-    consume(stream, HALF + 1_025, HALF + 1_026)
-    stream.claim(SPAN + 2, T0, GAP)
-    consume(stream, SPAN + 2, now=T0 + GAP)
-    assert_equal((stream.low, stream.ranges()), (HALF + 1_027, [[SPAN + 2, SPAN + 2]]))
-
-
-def distant_seq_is_accepted_after_the_wait():
-    stream = Stream()
-    far = 2**63 - 1
-    stream.claim(far, T0, GAP)
-    leaves = consume(stream, far, now=T0 + GAP)
-    assert_equal(leaves, [("gap_closed", 1, stream.low - 1, None)])
-    assert_equal(far - HALF < stream.low <= far - HALF + 1_024, True)
+def random_orders_agree_with_a_plain_set():
+    rng, stream, now = random.Random(1), Stream(), T0
+    used, closed, skipped_ms = set(), set(), [T0]
+    for _ in range(600):
+        now += rng.choice([0, 1, GAP // 4])
+        top = len(skipped_ms)
+        start = rng.choice([stream.low, top, top + rng.randrange(3_000), rng.randint(stream.low, top)])
+        for seq in range(start, start + rng.choice([1, 1, 4, 1_100])):
+            before, full = len(stream.chunks), sum(chunk.bits == FULL for chunk in stream.chunks.values())
+            outcome, leaves = stream.claim(seq, now, GAP, rng.randint(1, 4))
+            assert_equal(len(stream.chunks) <= max(before, 5 + full), True)
+            assert_equal(outcome == "event.seq_used", seq in used or seq in closed)
+            if outcome is None:
+                used.add(seq)
+                skipped_ms += [now] * (seq + 1 - len(skipped_ms))
+            for _, first, last, bitmap in leaves:
+                assert_equal(now >= skipped_ms[last] + GAP, True)
+                closed |= {hole for hole in range(first, last + 1) if not (bitmap or 0) >> hole - first & 1}
+    assert_equal(len(closed) > 0 and closed == set(range(1, stream.low)) - used, True)
 
 
 def a_hole_is_reported_once_when_its_chunk_is_old():
@@ -175,16 +128,15 @@ def scan_stops_at_the_first_young_chunk():
     stream = Stream()
     consume(stream, 1_030, now=T0)
     consume(stream, 5, 3_000, now=T0 + 1)
-    assert_equal(stream.report_holes(T0 + AGE, AGE), [])
-    leaves = stream.report_holes(T0 + AGE + 1, AGE)
-    assert_equal([first for _, first, _, _ in leaves], [1, 1_025, 2_049])
+    for now, firsts in ((T0 + AGE, [1, 1_025]), (T0 + AGE + 1, [2_049])):
+        assert_equal([first for _, first, _, _ in stream.report_holes(now, AGE)], firsts)
 
 
 def scan_covers_four_chunks_including_full_and_empty():
     stream = Stream()
     consume(stream, 2, *range(1_025, 2_049), *(1_024 * chunk + 2 for chunk in (3, 4, 5, 6)))
     old = T0 + AGE
-    for chunks in ([0, 3], [4, 5, 6], []):
+    for chunks in ([0, 2, 3], [4, 5, 6], []):
         assert_equal([(first - 1) // 1_024 for _, first, _, _ in stream.report_holes(old, AGE)], chunks)
 
 
@@ -192,17 +144,8 @@ def reported_chunk_is_logged_again_when_closed():
     stream = Stream()
     consume(stream, 2)
     assert_equal(len(stream.report_holes(T0 + AGE, AGE)), 1)
-    stream.claim(SPAN + 1, T0, GAP)
-    assert_equal(consume(stream, SPAN + 1, now=T0 + GAP)[0], ("gap_closed", 1, 1_024, bits(2)))
-
-
-def closed_chunks_are_not_scanned():
-    stream = Stream()
-    seq = SPAN + 40 * 1_024
-    stream.claim(seq, T0, GAP)
-    consume(stream, seq, now=T0 + GAP)
-    assert_equal(stream.report_holes(T0 + GAP, AGE), [])
-    assert_equal(stream.unreported, 256 + 44)
+    consume(stream, 2_000)
+    assert_equal(consume(stream, 3_000, now=T0 + GAP, chunks_max=1), [("gap_closed", 1, 1_024, bits(2))])
 
 
 def a_producer_has_64_streams():
@@ -210,7 +153,7 @@ def a_producer_has_64_streams():
     for number in range(64):
         assert_equal(fixture.submit("a1", stream=number), "event.applied")
     assert_equal(fixture.submit("a1", stream=64), "event.too_many_streams")
-    assert_equal(fixture.submit("a1", stream=64, seq=2 * SPAN), "event.too_many_streams")
+    assert_equal(fixture.submit("a1", stream=64, seq=SEQ_MAX), "event.too_many_streams")
     assert_equal(fixture.submit("a1", stream=63), "event.applied")
     assert_equal(fixture.submit("a2", stream=64), "event.applied")
 
@@ -223,10 +166,11 @@ def block_lists_the_audit_leaves_of_its_events():
     assert_equal(fixture.at(AGE).state.audit, [])
 
 
-def event_beyond_the_window_triggers_no_scan():
-    fixture = Fixture()
+def refused_event_triggers_no_scan():
+    fixture = Fixture(chunks_max=1)
+    fixture.submit("a1", seq=2_000)
     fixture.submit("a1", seq=2)
-    assert_equal(fixture.at(AGE).submit("a1", seq=2 * SPAN), "event.beyond_span")
+    assert_equal(fixture.at(AGE).submit("a1", seq=SEQ_MAX), "event.window_full")
     assert_equal(fixture.submit("a1", seq=2), "event.seq_taken")
     assert_equal(fixture.state.audit, [])
 
@@ -246,17 +190,19 @@ def conflict_detection_is_bounded():
     outcomes = [fixture.submit("a1", seq=1) for _ in range(OTHERS_MAX + 1)]
     assert_equal(outcomes, ["event.seq_taken"] * OTHERS_MAX + ["event.seq_used"])
     fixture.submit("a1", seq=GROUP + 1)
-    fixture.submit("a1", seq=GROUP * GROUPS_KEPT)
+    for jump in range(1, GROUPS_KEPT):
+        fixture.submit("a1", seq=jump << 30)
     assert_equal(fixture.submit("a1", seq=GROUP + 1), "event.seq_taken")
     fixture.submit("a1", seq=GROUP * GROUPS_KEPT + GROUP + 1)
     assert_equal(fixture.submit("a1", seq=GROUP + 1), "event.seq_used")
 
 
 def closed_seq_counts_as_a_duplicate():
-    fixture = Fixture()
+    fixture = Fixture(chunks_max=1)
+    fixture.submit("a1", seq=2_000)
     fixture.submit("a1", seq=2)
-    assert_equal(fixture.submit("a1", seq=SPAN + 1), "event.beyond_span")
-    assert_equal(fixture.at(GAP).submit("a1", seq=SPAN + 1), "event.applied")
+    assert_equal(fixture.submit("a1", seq=3_000), "event.window_full")
+    assert_equal(fixture.at(GAP).submit("a1", seq=3_000), "event.applied")
     assert_equal(fixture.submit("a1", seq=1), "event.seq_used")
 
 

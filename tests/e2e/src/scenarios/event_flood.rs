@@ -40,7 +40,7 @@ async fn scenario(cluster: &mut TestCluster, events: u64) -> Result<Report, Test
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     let waited = [before, started.elapsed()];
     let lag = events.saturating_sub((control.events.len() - producers.events.len()) as u64);
-    // One record in a hundred reuses a number and one is far ahead, so these may never get an outcome.
+    // One record in a hundred reuses a number, and so may never get an outcome.
     ensure(lag > events / 50, || {
         "the flood was drained before the other producers had their outcomes".into()
     })?;

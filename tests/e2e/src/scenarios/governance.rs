@@ -183,7 +183,9 @@ async fn send_event(
     let nodes: Vec<_> =
         cluster.local.endpoints().nodes.into_iter().filter(|node| node.pid.is_some()).collect();
     match send(&Channels::default(), &nodes, cluster.local.chain, &item, EVENT_TIMEOUT).await {
-        Ok(sent) => Ok(Ok((sent.proven.verified.item, sent.proven.verified.outcome))),
+        Ok(sent) => {
+            Ok(Ok((sent.proven.id, sent.proven.verified.outcome.code().unwrap_or(Code::OutcomeUnknown))))
+        }
         Err(ClientError::Refused { refusal, .. }) => Ok(Err(refusal.code)),
         Err(error) => Err(error.into()),
     }

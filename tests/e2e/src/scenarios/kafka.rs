@@ -2,7 +2,7 @@
 //! simultaneously.
 //!
 //! **Checks**: the applied events, rejected events and dead letters match exactly what the producers wrote.
-//! Every record on `control.*` is proven and follows no gap. The saved topics verify offline.
+//! Every record on `control.*` is proven and follows no gap.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use crate::operator::signal_process;
 use crate::producers::KafkaProducers;
-use crate::{Plan, TestCluster, TestError, bridges, broker, saved};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The longest downtime of a killed node. Random downtimes fall on both sides of a client's patience.
 const DOWN_MS_MAX: u64 = 1500;
@@ -57,8 +57,6 @@ pub struct Report {
     pub victims: BTreeMap<Victim, u64>,
     /// The time until every event had an outcome, in seconds.
     pub seconds: u64,
-    /// The number of records verified offline.
-    pub saved: usize,
 }
 
 /// Spreads `kills` kills over `events` events, and runs the final checks.
@@ -110,7 +108,6 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     let rejected = producers.check_outcomes(cluster, &mut control).await?;
     let seconds = started.elapsed().as_secs();
     cluster.check_invariants(&producers.sent_by_correct()).await?;
-    let saved = saved::check(cluster).await?;
     Ok(Report {
         sent: producers.written,
         applied: control.events.len() as u64 - rejected,
@@ -122,7 +119,6 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
         kills: cluster.kills.clone(),
         victims,
         seconds,
-        saved,
     })
 }
 

@@ -209,7 +209,7 @@ impl Site<'_> {
             ids.push(client.submit(&item.ok_or_else(|| violation("an event is too large"))?).await?);
         }
         for id in &ids {
-            let outcome = client.item(*id, 30_000).await?.map(|item| item.verified.outcome);
+            let outcome = client.item(*id, 30_000).await?.and_then(|item| item.verified.outcome.code());
             ensure(outcome.is_some_and(is_applied), || format!("an event ended with {outcome:?}"))?;
         }
         ids.pop().ok_or_else(|| violation("no event was sent"))

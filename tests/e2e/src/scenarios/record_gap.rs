@@ -2,11 +2,12 @@
 //! joining from snapshots.
 //!
 //! **Checks**: the writer stops at the gap, and its metric and its log say so. With `--accept-gap` the records go on, and
-//! consumers see the gap.
+//! consumers and the auditor see the gap.
 
 use std::fs;
 
 use super::disk_faults::await_participation;
+use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Load;
 use crate::operator::{govern, path, run_cli};
@@ -31,7 +32,9 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<(&'static str, String
     }
     load.finish().await?;
     bridges::await_bus(cluster).await?;
-    save(cluster, &[]).await?;
+    let folder = path(cluster, "history");
+    let follow = ["audit", "follow", &folder, "--records"];
+    run_cli(cluster, &follow).await?;
 
     // A running writer could keep the few heights of this outage in memory.
     cluster.stop_bridges()?;
@@ -54,10 +57,15 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<(&'static str, String
     bridges::await_bus(cluster).await?;
     ensure(bridges::total(cluster, STOPPED).await == 0, || "the writer still counts as stopped".into())?;
 
-    let refused = save(cluster, &[]).await;
-    let names_gap = refused.as_ref().is_err_and(|error| error.to_string().contains("missing"));
-    ensure(names_gap, || format!("the saved records hide the gap: {refused:?}"))?;
-    Ok(vec![("the writer reported", line), ("saved with the gap", save(cluster, &["--accept-gap"]).await?)])
+    let refused = run_cli(cluster, &follow).await;
+    let names_gap = refused.as_ref().is_err_and(|error| error.to_string().contains("log.gap"));
+    ensure(names_gap, || format!("the auditor hides the gap: {refused:?}"))?;
+
+    let mut control = ControlObserver::start(cluster).await?;
+    let read = control.until(cluster, "a consumer meets the gap", |_| false).await;
+    let sees_gap = read.as_ref().is_err_and(|error| error.to_string().contains("Gap {"));
+    ensure(sees_gap, || format!("a consumer misses the gap: {read:?}"))?;
+    Ok(vec![("the writer reported", line)])
 }
 
 /// Deletes the data of each node in turn, as soon as the previous node takes part again.
@@ -76,12 +84,4 @@ async fn empty_all(cluster: &mut TestCluster) -> Result<(), TestError> {
 async fn cause_record(cluster: &TestCluster, hours: u64) -> Result<(), TestError> {
     govern(cluster, &["gov", "propose", "change-parameters", &format!("max_age_ms={}", hours * 3_600_000)])
         .await
-}
-
-/// Saves the new records, which fails at a gap. Returns the first line of the answer.
-async fn save(cluster: &TestCluster, flags: &[&str]) -> Result<String, TestError> {
-    let broker = &cluster.brokers.as_ref().ok_or_else(broker::missing)?.bootstrap;
-    let command = ["records", "save", &path(cluster, "saved-records"), "--broker", broker];
-    let answer = run_cli(cluster, &[&command, flags].concat()).await?;
-    Ok(answer.lines().next().unwrap_or_default().to_owned())
 }

@@ -2,8 +2,7 @@
 //!
 //! **Checks**: the cluster keeps the rate. The data folders stop growing, or stay near their limit. A pruned
 //! event gives 410 with the oldest kept height, and a kept event 200. All nodes restart from their pruned stores
-//! and agree. With Kafka, the saved topics verify after all validators were replaced twice, and still prove the
-//! pruned event.
+//! and agree. With Kafka, an auditor begins late, and its records verify after all validators were replaced twice.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -21,7 +20,7 @@ use tokio::time::interval;
 use crate::error::ensure;
 use crate::load::{Load, finding};
 use crate::operator::{certified, get, metric, metric_as};
-use crate::{Plan, TestCluster, TestError, saved};
+use crate::{Plan, TestCluster, TestError, replacements};
 
 /// The largest allowed ratio of the late size to the early size, and of any size to the limit.
 const RATIO_MAX: f64 = 1.2;
@@ -69,15 +68,15 @@ pub async fn run(plan: &Plan, options: Options) -> Result<Report, TestError> {
     TestCluster::run(&plan, async |cluster| scenario(cluster, options).await).await
 }
 
-/// Runs only the check of the saved topics, on a chain that is just long enough for joins by snapshot.
-pub async fn saved_records(plan: &Plan) -> Result<String, TestError> {
+/// Runs only the check of the auditor's records, on a chain that is just long enough for joins by snapshot.
+pub async fn audit_records(plan: &Plan) -> Result<String, TestError> {
     TestCluster::run(plan, async |cluster| {
         let mut load = Load::paced(cluster, IN_FLIGHT, 40)?;
         while cluster.height().await <= 2 * u64::from(cluster.local.genesis.genesis().limits.registry_lag) {
             load.await_events(cluster, 10).await?;
         }
         load.finish().await?;
-        saved::verify_after_replacements(cluster, None).await
+        replacements::verify_records(cluster).await
     })
     .await
 }
@@ -138,7 +137,7 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     expect_pruned(cluster, &first, first_height).await?;
     report.push(("events with an outcome", load.done().to_string()));
     if cluster.brokers.is_some() {
-        report.push(("saved topics", saved::verify_after_replacements(cluster, Some(&first)).await?));
+        report.push(("records", replacements::verify_records(cluster).await?));
     }
     Ok(report)
 }

@@ -1,23 +1,20 @@
-//! Follows the guide to upgrades under load, with Kafka, an agent and a forwarder: roll forward, go back, roll forward,
+//! Follows the guide to upgrades under load, with Kafka and old clients: roll forward, go back, roll forward,
 //! and activate while one validator is down. A second, forced activation leaves one validator too old.
 //!
 //! **Checks**: every event is applied once, and reaches Kafka and the sink. No pause exceeds 2 s. An activation closes
-//! no link. The agent gets later rules, and receipts from before still verify.
+//! no link. The versions bring a field of events and another executor rule, but the agent, forwarder, gateway, command
+//! line and kits of the first release go on. Receipts from before rest on no retired keys.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use axum::Router;
 use cybermesh_proto::protocol::support_in_this_thread;
 use cybermesh_server::home::ProducerPlan;
-use rustix::process::Signal;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
 
+use super::old_clients::OldClients;
 use crate::cluster::TENANT;
 use crate::control::ControlObserver;
 use crate::error::ensure;
@@ -25,7 +22,6 @@ use crate::figures::{self, Figure};
 use crate::load::{Load, finding};
 use crate::operator::path;
 use crate::producers::KafkaProducers;
-use crate::programs::Programs;
 use crate::runbook::{self, NEWEST, Release};
 use crate::{Plan, TestCluster, TestError};
 
@@ -34,11 +30,6 @@ const PACE: (usize, u64) = (200, 40);
 /// Each step also sends 20 events through Kafka.
 const EVENTS_PER_STEP: u64 = 20;
 const PAUSE_MAX_MS: u32 = 2000;
-/// The agent's list of blocked addresses.
-const LIST: &str = "denied.txt";
-
-/// The texts in quotes that the sink has received, among which are the ids of events.
-type Received = Arc<Mutex<BTreeSet<String>>>;
 
 struct Scene<'a> {
     cluster: &'a mut TestCluster,
@@ -61,37 +52,37 @@ async fn scenario(
     program: &Path,
     slack: u32,
 ) -> Result<Vec<(&'static str, String)>, TestError> {
-    // The last key is the operator's, and the key before it sends the load on the API.
-    let operator = cluster.local.producers.pop().unwrap_or_default();
+    let mut clients = OldClients::take_keys(cluster, program)?;
     let sender = cluster.producers()?.pop().ok_or_else(|| std::io::Error::other("no producers"))?;
     cluster.local.producers.pop();
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
     producers.foreign_records = true;
-    let received = Received::default();
-    let mut programs = start_clients(cluster, &received).await?;
+    clients.start(cluster).await?;
     producers.write_and_wait(cluster, &mut control, 1).await?;
     let first = producers.events.first().copied().ok_or_else(|| std::io::Error::other("no event"))?;
     runbook::run(cluster, &format!("cybermesh receipt save {first} --out before.cmr")).await?;
+    clients.expect_line_forwarded(cluster, "198.51.100.1").await?;
     let load = Load::paced_of(cluster, sender, PACE, u64::MAX, finding);
     let mut scene = Scene { cluster, load, producers, control };
 
-    let [old, new, newest] = [17, 18, NEWEST].map(|max| Release::of(program, max));
+    let [old, new, newest] = [1, 2, NEWEST].map(|max| Release::of(program, max));
     let (forward, back) = (runbook::block("Roll a release out")?, runbook::block("Go back")?);
     for (commands, release) in [(forward, &new), (back, &old), (forward, &new)] {
         scene.roll(4, commands, release).await?;
     }
-    scene.await_proposal("18").await?;
+    scene.await_proposal("2").await?;
+    clients.expect_new_field_refused(scene.cluster).await?;
     runbook::stop(scene.cluster, 2).await?;
-    scene.activate("18", &new).await?;
+    scene.activate("2", &new).await?;
     scene.cluster.start_node(2)?;
     scene.cluster.ready().await?;
 
     scene.roll(3, forward, &newest).await?;
-    scene.await_proposal("19 --force").await?;
+    scene.await_proposal("3 --force").await?;
     let lost =
         |cluster: &TestCluster| (0..4).map(|node| cluster.count_log_lines(node, "link_lost")).sum::<usize>();
     let lost_before = lost(scene.cluster);
-    scene.activate("19 --force", &newest).await?;
+    scene.activate("3 --force", &newest).await?;
     let says_so = async |cluster: &TestCluster| {
         cluster.status(3).await.is_some_and(|status| status.reason.starts_with("upgrade needed"))
     };
@@ -106,29 +97,18 @@ async fn scenario(
 
     let Scene { cluster, mut load, mut producers, mut control } = scene;
     let mut sent = load.finish().await?;
-    let deny = format!("cybermesh rule deny 198.51.100.7 --reason test --key {}", operator.display());
-    runbook::run(cluster, &deny).await?;
-    let list = path(cluster, LIST);
-    let is_listed =
-        async |_: &TestCluster| fs::read_to_string(&list).is_ok_and(|list| list.contains("198.51.100.7"));
-    cluster.until("the agent has the new rule", is_listed).await?;
-    programs.kill("agent");
+    clients.expect_new_field_applied(cluster).await?;
+    clients.expect_rule_enforced(cluster).await?;
+    clients.expect_line_forwarded(cluster, "198.51.100.2").await?;
+    clients.expect_line_forwarded(cluster, "198.51.100.3").await?;
     runbook::run(cluster, &format!("cybermesh receipt save {first} --out after.cmr")).await?;
-    // The newest certificate of a node that is too old is the last one of an ended epoch.
-    for arguments in ["before.cmr", "old.cmr --accept-retired-keys", "after.cmr"] {
-        let line = format!("cybermesh verify receipt {arguments} --genesis {}", cluster.local.chain);
-        runbook::run(cluster, &line).await?;
-    }
+    clients.verify_receipts(cluster, &["before.cmr", "old.cmr", "after.cmr"]).await?;
     producers.check_outcomes(cluster, &mut control).await?;
-    let has_all = async |_: &TestCluster| {
-        let received = received.lock().unwrap_or_else(PoisonError::into_inner);
-        control.events.keys().all(|id| received.contains(&id.to_string()))
-    };
-    cluster.until("the sink has every event", has_all).await?;
-    for index in 0..cluster.n() {
-        let penalties = cluster.count_log_lines(index, "peer_penalized");
-        ensure(penalties == 0, || format!("{} has penalized a peer", cluster.name(index)))?;
-    }
+    clients.await_forwarded(&Vec::from_iter(control.events.keys().map(ToString::to_string))).await?;
+    clients.expect_aged_command_expired(cluster).await?;
+    drop(clients);
+
+    expect_no_penalties(cluster)?;
     sent.extend(producers.sent_by_correct());
     let applied = cluster.check_invariants(&sent).await?.applied;
     figures::check(
@@ -175,7 +155,7 @@ impl Scene<'_> {
     /// Runs the guide's commands with these arguments instead of its version.
     async fn activate(&mut self, arguments: &str, release: &Release) -> Result<(), TestError> {
         let commands =
-            runbook::block("Activate a protocol version")?.replace(" 18 ", &format!(" {arguments} "));
+            runbook::block("Activate a protocol version")?.replace(" 2 ", &format!(" {arguments} "));
         self.producers.write(EVENTS_PER_STEP)?;
         runbook::follow(self.cluster, 0, &commands, release).await?;
         fs::remove_file(path(self.cluster, "administrators/upgrade.gov"))?;
@@ -186,28 +166,12 @@ impl Scene<'_> {
     }
 }
 
-/// Starts an agent, a sink, and a forwarder that feeds the sink.
-async fn start_clients(cluster: &TestCluster, received: &Received) -> Result<Programs, TestError> {
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let settings = format!("[[sink]]\nname = \"siem\"\nhttp = \"http://{}/\"\n", listener.local_addr()?);
-    fs::write(path(cluster, "forward.toml"), settings)?;
-    let received = Arc::clone(received);
-    let take = move |body: String| {
-        received.lock().unwrap_or_else(PoisonError::into_inner).extend(body.split('"').map(str::to_owned));
-        std::future::ready(())
-    };
-    tokio::spawn(cybermesh_service::metrics::serve(listener, Router::new().fallback(take), |_| true));
-
-    let ticket = "agent ticket --scope acme/edge --count 1 --ttl 1d --out ../edge.ticket";
-    runbook::run(cluster, &format!("cybermesh {ticket} --key admin-1.key --key admin-2.key")).await?;
-    let mut programs = Programs::new(&cluster.local.folder);
-    for (name, line) in [
-        ("agent", format!("agent --home fra-7 --name fra-7 --join edge.ticket --file {LIST} --format plain")),
-        ("forwarder", "forward --config forward.toml --data forwarder".to_owned()),
-    ] {
-        programs.spawn(name, Command::new(&cluster.program).args(line.split(' ')), Signal::TERM)?;
+fn expect_no_penalties(cluster: &TestCluster) -> Result<(), TestError> {
+    for index in 0..cluster.n() {
+        let penalties = cluster.count_log_lines(index, "peer_penalized");
+        ensure(penalties == 0, || format!("{} has penalized a peer", cluster.name(index)))?;
     }
-    Ok(programs)
+    Ok(())
 }
 
 /// Returns the longest time between the certificates of two heights with events of the load. The time includes the

@@ -15,7 +15,7 @@ use crate::world::{Committees, Interned};
 const AHEAD: u64 = 16;
 
 /// The evidence kind for two batches with one number.
-const BATCHES: u8 = 5;
+const BATCHES: u8 = 4;
 
 /// The author's key, the epoch, the statement kind, and the view or batch number.
 type Slot = ([u8; 32], Epoch, u8, u64);

@@ -49,7 +49,7 @@ const EVENTS_MAX: u64 = 5_000_000;
 const EVENTS_OF_PAIR_MAX: u64 = 2_500;
 
 /// The checker and the shared caches verify all test versions. Cores and executors have the ranges of their nodes.
-const VERSION_MAX: u32 = 19;
+const VERSION_MAX: u32 = 3;
 
 /// The complete state of a run.
 pub struct World {

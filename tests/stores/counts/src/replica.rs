@@ -96,7 +96,7 @@ impl<'a> Replica<'a> {
         let mut chain = chain();
         chain.chain = chain.chain.with_threads(options.threads);
         let writes = first_rows(&chain, &accounts, options);
-        let tree = Tree::default().update(&writes, |id| Secret::FIRST.salt(Height::ZERO, id)).unwrap();
+        let tree = Tree::default().update(&writes, |id| Secret::ZERO.salt(Height::ZERO, id)).unwrap();
         chain.parent.state_root = tree.tree.root();
         let block = chain.trusted.genesis().first_header().id();
         let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };

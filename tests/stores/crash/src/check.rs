@@ -102,7 +102,8 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
     let proof = reader.tx_proof(height, 0, load)?;
     let proof = proof.ok_or_else(|| CrashError::Violation(format!("height {height} has no items")))?;
     let size = decision.tx.size.get();
-    let valid = verify_inclusion(&proof.leaf.hash(), 0, size, &proof.path, &decision.tx.root);
+    let valid =
+        proof.leaf.hash().and_then(|hash| verify_inclusion(&hash, 0, size, &proof.path, &decision.tx.root));
     ensure(valid.is_ok(), || format!("invalid proof for the first item at height {height}"))?;
     outbox(reader, height)?;
     let audit_root = reader.log_root(Log::Audit, decision.audit_log.size.get())?;

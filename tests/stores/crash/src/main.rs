@@ -6,7 +6,7 @@
 //! - `refuses <seed>` makes a write fail and checks that the store is poisoned.
 //! - `steps <seed>` crashes pruning, joining, indexing and a rollback at each step.
 //! - `migration <seed>` crashes a migration at each step, and `migration-on <disk>` lets it fill a small file system.
-//!   Both need `CYBERMESH_TEST_PROTOCOL_MAX=18`.
+//!   Both need `CYBERMESH_TEST_PROTOCOL_MAX=2`.
 //! - `child`, `full` and `perform` run the process under test.
 
 use std::path::Path;

@@ -35,7 +35,7 @@ const HEIGHTS_PER_FILE: u8 = 90;
 /// The height to which a rollback leads in three steps, past the end of a tile.
 const ROLLED_BACK: Height = Height::new(200);
 /// The file of a migrated store.
-const MIGRATED: &str = "10\nprotocol 18\n";
+const MIGRATED: &str = "2\nprotocol 2\n";
 /// The marks of a migrated store: nine of every store, the cursor, and one for each header.
 const MIGRATED_MARKS: usize = 9 + 1 + HEIGHT.get() as usize;
 /// A full disk leaves 12 KiB more space in each round, which is less than one batch of the migration.
@@ -65,7 +65,7 @@ pub enum Operation {
     Index,
     /// An operator undoes results, which an index file and a merged segment contain.
     RollBack,
-    /// A node opens a store whose migration is due. The process must support protocol version 18.
+    /// A node opens a store whose migration is due. The process must support protocol version 2.
     Migrate,
 }
 

@@ -1,7 +1,8 @@
-// The peer is Go's part in tests/e2e/kit/encryption_test.py.
+// The peer is Go's part in tests/e2e/kit/encryption_test.py and in the scenario rolling-upgrade.
 //
 //	peer encrypt KEY READER GENESIS NODE SEQ TEXT OUT
 //	peer decrypt KEY PASSPHRASE_FILE BUNDLE
+//	peer verify RECEIPT GENESIS
 package main
 
 import (
@@ -19,6 +20,10 @@ import (
 
 func main() {
 	args := os.Args[2:]
+	if os.Args[1] == "verify" {
+		must(cybermesh.VerifyReceipt(must(os.ReadFile(args[0])), must(cybermesh.ParseHash(args[1])), nil))
+		return
+	}
 	if os.Args[1] == "decrypt" {
 		keys := must(cybermesh.OpenReaderKeys(args[0], strings.TrimSpace(string(must(os.ReadFile(args[1]))))))
 		payload, err := keys.Decrypt(must(cybermesh.DecodeBundle(must(os.ReadFile(args[2])))).Events[0], nil)

@@ -1,6 +1,10 @@
 -- The tables of the archive. docs/reference/postgres.md explains each column.
 -- The forwarder runs each file of this folder once, in order and in one transaction. A change needs a new file.
 
+-- Each file adds its number first, so that of two processes only one runs the file.
+CREATE TABLE schema_versions (version BIGINT NOT NULL PRIMARY KEY);
+INSERT INTO schema_versions VALUES (1);
+
 CREATE TABLE blocks (
     height       BIGINT NOT NULL PRIMARY KEY,
     hash         BYTEA NOT NULL UNIQUE,
@@ -27,6 +31,10 @@ CREATE TABLE transactions (
     outcome      TEXT NOT NULL,
     title        BYTEA,
     labels       BYTEA,
+    -- Only a sink with `reader_key` or `persons` fills the next three columns.
+    plaintext    BYTEA,
+    decryption   TEXT,
+    person       BYTEA,
     PRIMARY KEY (block_height, idx)
 );
 
@@ -44,6 +52,7 @@ CREATE TABLE evidence (
 );
 
 CREATE INDEX evidence_offender ON evidence (offender_id);
+CREATE INDEX evidence_view_height ON evidence ("view", height);
 
 -- No root repeats, because the state contains its own height.
 CREATE TABLE state_snapshots (
@@ -71,3 +80,5 @@ CREATE TABLE validators (
     joined_view  BIGINT,
     updated_at   TIMESTAMP WITH TIME ZONE
 );
+
+CREATE INDEX validators_active ON validators (active);

@@ -66,7 +66,8 @@ fn verify(chain: &TestChain, rounds: Vec<Round>, after: Option<u64>) -> Vec<u64>
         round.sort_by_key(|(tp, _)| (tp.topic == EPOCHS, tp.topic == COMMITS));
         for (tp, record) in round {
             let partition = Partition { topic: topics.index_of(&tp.topic).unwrap(), number: tp.partition };
-            let checked = verifier.check(partition, 0, record.value.unwrap(), &AcceptAll).unwrap();
+            verifier.push(partition, 0, record.value.unwrap());
+            let checked = verifier.poll(&AcceptAll).pop().unwrap();
             assert_eq!(checked.status, RecordStatus::Next, "{tp}");
             if tp.topic == EPOCHS {
                 assert_eq!(verifier.behind(), [], "the epoch change precedes records of its epoch");

@@ -3,13 +3,13 @@
 use std::ops::RangeInclusive;
 
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain, items};
-use cybermesh_model::rows::Space;
+use cybermesh_model::rows::{GROUPS_KEPT, Space};
 use cybermesh_proto::consensus::Item;
 
 use super::*;
 
 const NOW_MS: u64 = BEGIN_MS + 1000;
-const OWN: Number = Number::Own { outcome: Code::EventApplied, height: 1 };
+const OWN: Number = Number::Own { outcome: Outcome::of(Code::EventApplied), height: 1 };
 
 fn refused(code: Code) -> Delivery {
     Delivery::Refused(Refusal::new(code, ""))
@@ -83,7 +83,7 @@ fn item(seqs: RangeInclusive<u64>, user: &str) -> Item {
 /// Executes `decided`, and reads the numbers of `asked`, whose events a node has all reported as applied.
 fn numbers(decided: &[Item], asked: &Item) -> Vec<Number> {
     let mut chain = TestChain::new(&Setup { accounts: vec![producer()], ..Setup::default() });
-    let decision = chain.batches(NOW_MS, vec![decided.to_vec()]).decision;
+    let decision = chain.batches(NOW_MS, decided.chunks(128).map(<[Item]>::to_vec).collect()).decision;
 
     let stream = StreamRows::of(asked.bundle().unwrap());
     let stored =
@@ -91,7 +91,7 @@ fn numbers(decided: &[Item], asked: &Item) -> Vec<Number> {
     let values = stored.filter(|(key, _)| stream.keys().contains(key)).collect();
     let rows = Rows { decision, faults: 1, event_bytes_max: 0, values };
 
-    let outcomes = (0..256).map(|position| (position, (Code::EventApplied, 1))).collect();
+    let outcomes = (0..256).map(|position| (position, (Outcome::of(Code::EventApplied), 1))).collect();
     stream.numbers(&rows, &Word { outcomes, ..Word::default() }).unwrap()
 }
 
@@ -109,17 +109,21 @@ fn reported_outcome_counts_only_with_the_mark_of_the_event() {
 }
 
 #[test]
-fn used_number_before_the_oldest_marks_is_old_and_a_hole_there_is_unused() {
-    let after = |top| numbers(&[item(32..=33, "ann"), item(top..=top, "ann")], &item(31..=33, "ann"));
-    assert_eq!(after(65_536), [Number::Unused, OWN, OWN]);
-    assert_eq!(after(65_537), [Number::Unused, Number::Old, OWN]);
+fn marks_survive_jumps_until_newer_groups_displace_them() {
+    let after = |jumps: u64| {
+        let mut decided = vec![item(32..=33, "ann")];
+        decided.extend((1..=jumps).map(|jump| jump << 30).map(|seq| item(seq..=seq, "ann")));
+        numbers(&decided, &item(31..=33, "ann"))
+    };
+    assert_eq!(after(GROUPS_KEPT - 2), [Number::Unused, OWN, OWN]);
+    assert_eq!(after(GROUPS_KEPT - 1), [Number::Unused, Number::Old, OWN]);
 }
 
 #[test]
 fn old_number_is_closed_only_if_a_history_that_reaches_the_event_lacks_it() {
     let item = item(1..=1, "ann");
     let is_closed = |number, outcome: Option<Code>, outcomes_since_ms| {
-        let outcomes = BTreeMap::from_iter(outcome.map(|outcome| (0, (outcome, 1))));
+        let outcomes = BTreeMap::from_iter(outcome.map(|outcome| (0, (Outcome::of(outcome), 1))));
         let word = Word { outcomes, outcomes_since_ms, refusal: None };
         Delivery::of_used(item.bundle().unwrap(), vec![number], &word)
             .agrees_with(&refused(Code::EventSeqUsed))

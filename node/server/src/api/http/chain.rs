@@ -12,6 +12,7 @@ use cybermesh_api::pb;
 use cybermesh_model::rows::keys;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::wire::encode_canonical;
 use cybermesh_service::problem::Problem;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -34,13 +35,22 @@ pub(super) fn height(text: &str) -> Result<u64, Problem> {
     })
 }
 
-/// Returns the genesis in canonical CBOR. Its hash is the trust anchor of all proofs.
+/// Returns the genesis in canonical CBOR. It names the first keys, principals and protected subjects.
 #[utoipa::path(
     get, path = "/v1/genesis",
     responses((status = OK, body = Binary, content_type = "application/octet-stream")),
 )]
 pub(super) async fn genesis(State(app): State<Arc<AppState>>) -> Binary {
     Binary(app.reads.genesis.to_vec())
+}
+
+/// Returns the head of the genesis in canonical CBOR. Its hash is the trust anchor of all proofs.
+#[utoipa::path(
+    get, path = "/v1/genesis/head",
+    responses((status = OK, body = Binary, content_type = "application/octet-stream")),
+)]
+pub(super) async fn genesis_head(State(app): State<Arc<AppState>>) -> Binary {
+    Binary(encode_canonical(app.reads.engine.genesis.head()))
 }
 
 /// Returns the decision at a height with its proof.

@@ -70,6 +70,7 @@ impl std::ops::Deref for AppState {
 fn operations() -> OpenApiRouter<Arc<AppState>> {
     OpenApiRouter::new()
         .routes(routes!(chain::genesis))
+        .routes(routes!(chain::genesis_head))
         .routes(routes!(chain::epoch_changes))
         .routes(routes!(chain::decision))
         .routes(routes!(chain::subtree))

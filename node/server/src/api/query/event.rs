@@ -12,9 +12,8 @@ use tonic::Status;
 
 use super::Queries;
 use crate::access::Rights;
+use crate::api::items;
 use crate::api::reads::{ClientView, Cost};
-use crate::api::visibility::Audience;
-use crate::api::{items, needs};
 use crate::chain::{BlockReader, ReadError};
 
 impl Queries {
@@ -71,12 +70,7 @@ fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<
             Topic::Policy => RuleRecord::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
             _ => sent.item.is_some(),
         };
-        if is_caused
-            && needs::of_topic(topic)
-                .iter()
-                .all(|(permission, label)| view.checked.grants.allow(*permission, *label))
-            && view.sees(&Audience::of_record(topic, &leaf.value, sent.item.as_ref()))
-        {
+        if is_caused && view.sees_record(&sent) {
             found.push(sent.record);
         }
     }

@@ -176,7 +176,7 @@ impl Simulated {
             };
             drop(client);
             ensure(outcome == Code::AgentApplied, || {
-                format!("an acknowledgement of {} ended as {}", self.path, outcome.name())
+                format!("an acknowledgement of {} ended as {outcome}", self.path)
             })?;
             shared.applied.fetch_add(1, Ordering::SeqCst);
             shared.finished.fetch_add((rules.len() as u64 == 2 * CHANGES).into(), Ordering::SeqCst);

@@ -1,0 +1,26 @@
+//! The auditor keeps one history of a chain in a folder, so that not even the owner of all nodes can replace it unseen.
+//!
+//! **Promises.** [`follow()`] appends only certified decisions that continue the last one, and keeps evidence of a second
+//! history. [`Log`] demands a proof's own decision in the folder. A kill at any moment leaves the folder valid.
+//!
+//! **Limit.** The heights after the last round can still be rewritten.
+
+mod folder;
+mod follow;
+mod history;
+mod log;
+mod node;
+mod note;
+mod policy;
+mod records;
+#[cfg(test)]
+mod tests;
+mod tiles;
+mod witness;
+
+pub use follow::{Options, Report, follow};
+pub use log::Log;
+pub use note::{Checkpoint, LogKey, NOTE_BYTES_MAX, Note, NoteError, VerifierKey};
+pub use policy::{POLICY_BYTES_MAX, Policy, PolicyError, Witnessed};
+pub use records::Totals;
+pub use witness::{WitnessError, cosign};

@@ -1,0 +1,259 @@
+//! A witness policy, by C2SP's `tlog-policy`: a log, its witnesses, and the quorum that must cosign a checkpoint.
+//!
+//! No key counts twice: a public key occurs once in a policy, and a name is a member of one group. Unlike the
+//! specification, a policy has exactly one log, because the owner of two logs could keep a history in each.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::note::{Checkpoint, LOG, Note, NoteError, VerifierKey, WITNESS};
+
+/// A policy has at most 64 KiB, which is ample for its witnesses and for comments.
+pub const POLICY_BYTES_MAX: usize = 64 * 1024;
+/// A policy has at most 32 witnesses, as the specification recommends. Each is asked by a thread of its own.
+const WITNESSES_MAX: usize = 32;
+/// The predefined quorum that needs no cosignature.
+const NONE: &str = "none";
+
+/// The reason why a policy is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PolicyError {
+    /// The line with this number breaks a rule.
+    #[error("line {0}: {1}")]
+    Line(usize, &'static str),
+    /// The log or the quorum is missing or repeated.
+    #[error("a witness policy needs exactly one `log` line and one `quorum` line")]
+    Incomplete,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Witness {
+    pub(crate) name: String,
+    pub(crate) key: VerifierKey,
+    pub(crate) url: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+struct Group {
+    name: String,
+    threshold: usize,
+    members: Vec<String>,
+}
+
+/// A valid witness policy.
+#[derive(Clone, Debug)]
+pub struct Policy {
+    /// The key of the log, whose name is the origin.
+    pub log: VerifierKey,
+    pub(crate) witnesses: Vec<Witness>,
+    /// Each group comes after its members.
+    groups: Vec<Group>,
+    quorum: String,
+}
+
+/// A checkpoint that a quorum has cosigned.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Witnessed {
+    /// The checkpoint.
+    pub checkpoint: Checkpoint,
+    /// The time of each cosignature in Unix seconds, by the witness's name in the policy.
+    pub cosigned: BTreeMap<String, u64>,
+}
+
+impl Policy {
+    /// Parses a policy. The caller reads at most [`POLICY_BYTES_MAX`] bytes.
+    pub fn parse(text: &str) -> Result<Self, PolicyError> {
+        let mut parser = Parser::default();
+        for (number, line) in (1..).zip(text.lines()) {
+            let words: Vec<_> = line.split_ascii_whitespace().collect();
+            parser.line(&words).map_err(|rule| PolicyError::Line(number, rule))?;
+        }
+
+        let Parser { logs, quorums, witnesses, groups, .. } = parser;
+        match (logs.as_slice(), quorums.as_slice()) {
+            ([log], [quorum]) => Ok(Self { log: log.clone(), witnesses, groups, quorum: quorum.clone() }),
+            _ => Err(PolicyError::Incomplete),
+        }
+    }
+
+    /// Demands the log's origin and signature, and the cosignatures of a quorum.
+    pub fn verify(&self, note: &Note) -> Result<Witnessed, NoteError> {
+        let checkpoint = note.verify(&self.log)?.clone();
+        let mut cosigned = BTreeMap::new();
+        let mut missing = Vec::new();
+        for witness in &self.witnesses {
+            if let Some((_, time)) = note.signature_of(&witness.key)? {
+                cosigned.insert(witness.name.clone(), time);
+            } else {
+                missing.push(witness.name.clone());
+            }
+        }
+
+        let mut satisfied: BTreeSet<&String> = cosigned.keys().collect();
+        for group in &self.groups {
+            if group.members.iter().filter(|member| satisfied.contains(member)).count() >= group.threshold {
+                satisfied.insert(&group.name);
+            }
+        }
+        if self.quorum != NONE && !satisfied.contains(&self.quorum) {
+            return Err(NoteError::Quorum(missing));
+        }
+        Ok(Witnessed { checkpoint, cosigned })
+    }
+}
+
+/// The lines so far. An error states the rule that a line breaks.
+#[derive(Default)]
+struct Parser {
+    logs: Vec<VerifierKey>,
+    quorums: Vec<String>,
+    witnesses: Vec<Witness>,
+    groups: Vec<Group>,
+    public_keys: BTreeSet<[u8; 32]>,
+    names: BTreeSet<String>,
+    members: BTreeSet<String>,
+}
+
+impl Parser {
+    fn line(&mut self, words: &[&str]) -> Result<(), &'static str> {
+        match *words {
+            [] => {}
+            [first, ..] if first.starts_with('#') => {}
+            ["log", key] | ["log", key, _] => {
+                let key = self.key(key, LOG)?;
+                self.logs.push(key);
+            }
+            ["witness", ..] if self.witnesses.len() == WITNESSES_MAX => return Err("too many witnesses"),
+            ["witness", name, key] | ["witness", name, key, _] => {
+                let url = words.get(3).map(|url| url.trim_end_matches('/').to_owned());
+                let witness = Witness { name: self.define(name)?, key: self.key(key, WITNESS)?, url };
+                self.witnesses.push(witness);
+            }
+            ["group", name, threshold, ref members @ ..] => self.group(name, threshold, members)?,
+            ["quorum", name] if name == NONE || self.names.contains(name) => self.quorums.push(name.into()),
+            ["quorum", _] => return Err("the quorum must be defined on an earlier line"),
+            _ => return Err("expected log KEY, witness NAME KEY [URL], group NAME K NAMES, or quorum NAME"),
+        }
+        Ok(())
+    }
+
+    fn group(&mut self, name: &str, threshold: &str, members: &[&str]) -> Result<(), &'static str> {
+        let threshold = match threshold {
+            "any" => 1,
+            "all" => members.len(),
+            number => number.parse().map_err(|_| "the threshold must be `any`, `all` or a number")?,
+        };
+        if !(1..=members.len()).contains(&threshold) {
+            return Err("the threshold must be from 1 to the number of members");
+        }
+
+        let members: Vec<String> = members.iter().copied().map(String::from).collect();
+        for member in &members {
+            if !self.names.contains(member) || !self.members.insert(member.clone()) {
+                return Err("a member must be defined on an earlier line, and be a member only once");
+            }
+        }
+        let name = self.define(name)?;
+        self.groups.push(Group { name, threshold, members });
+        Ok(())
+    }
+
+    fn define(&mut self, name: &str) -> Result<String, &'static str> {
+        if name == NONE || !self.names.insert(name.to_owned()) {
+            return Err("the name is already taken");
+        }
+        Ok(name.to_owned())
+    }
+
+    fn key(&mut self, text: &str, kind: u8) -> Result<VerifierKey, &'static str> {
+        let key = VerifierKey::parse(text, kind)
+            .ok_or("expected an Ed25519 key as NAME+ID+BASE64, of type 1 for a log and 4 for a witness")?;
+        // A cosignature does not cover the witness's name, so one signature would serve under two names.
+        if !self.public_keys.insert(key.public) {
+            return Err("an earlier line has the same public key");
+        }
+        Ok(key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::note::LogKey;
+    use crate::note::tests::{cosignature, log_key, note_with, witness_key};
+
+    /// Parses the log and the witnesses `w1` to `w4`, followed by `rest` from line 6 on.
+    fn policy(rest: &str) -> Result<Policy, PolicyError> {
+        let witnesses = [1, 2, 3, 4].map(witness_line).concat();
+        Policy::parse(&format!("log {}\n{witnesses}{rest}\n", log_key().verifier))
+    }
+
+    fn witness_line(seed: u8) -> String {
+        format!("witness w{seed} {}\n", witness_key(&format!("w{seed}"), seed))
+    }
+
+    fn cosigned_by(seeds: &[u8]) -> Note {
+        note_with(&seeds.iter().map(|seed| cosignature(*seed, 1000)).collect::<String>())
+    }
+
+    #[test]
+    fn nested_groups_accept_exactly_their_quorums() {
+        let rest = " # Two firms.\n\ngroup x\t2 w1 w2 w3\ngroup y any w4\ngroup both all x y\nquorum both";
+        let policy = policy(rest).unwrap();
+        for subset in 0..16_u8 {
+            let seeds: Vec<u8> = (1..=4_u8).filter(|seed| (subset >> (seed - 1)) & 1 == 1).collect();
+            let is_quorum = seeds.len() >= 3 && seeds.contains(&4);
+            assert_eq!(policy.verify(&cosigned_by(&seeds)).is_ok(), is_quorum, "{seeds:?}");
+        }
+    }
+
+    #[test]
+    fn repeated_and_unknown_cosignatures_make_no_quorum() {
+        let policy = policy("group two 2 w1 w2 w3 w4\nquorum two").unwrap();
+        let missing = ["w2", "w3", "w4"].map(String::from).to_vec();
+        assert_eq!(policy.verify(&cosigned_by(&[1, 1, 5])), Err(NoteError::Quorum(missing)));
+        assert_eq!(policy.verify(&cosigned_by(&[1, 2])).unwrap().cosigned["w2"], 1000);
+    }
+
+    #[test]
+    fn no_quorum_replaces_the_signature_of_the_log() {
+        for rest in ["quorum none", "quorum w1"] {
+            let policy = policy(rest).unwrap();
+            let mut note = cosigned_by(&[1]);
+            assert!(policy.verify(&note).is_ok());
+            note.signatures.remove(0);
+            assert_eq!(policy.verify(&note), Err(NoteError::Signature("example.com/log".into())));
+        }
+    }
+
+    #[test]
+    fn a_policy_cannot_count_a_key_twice() {
+        let alias = format!("witness alias {}", witness_key("alias", 1));
+        let log_as_witness = format!("witness own {}", witness_key("own", 0));
+        for rest in [alias.as_str(), log_as_witness.as_str(), "group x 2 w1 w1", "group w2 any w1"] {
+            assert!(matches!(policy(rest), Err(PolicyError::Line(6, _))), "{rest}");
+        }
+        assert!(matches!(policy("group x any w1\ngroup y 2 x w1"), Err(PolicyError::Line(7, _))));
+    }
+
+    #[test]
+    fn an_invalid_line_is_named() {
+        let wrong_type = format!("witness w5 {}", LogKey::new("w5", [5; 32]).unwrap().verifier);
+        let wrong_id = format!("witness w5 x{}", witness_key("w5", 5));
+        let groups = ["group x 0 w1", "group x 2 w1", "group x all", "group x 1 x", "group x 1 none"];
+        let others = [wrong_type.as_str(), wrong_id.as_str(), "group none 1 w1", "quorum x", "quorum w1 w2"];
+        for rest in groups.into_iter().chain(others) {
+            assert!(matches!(policy(rest), Err(PolicyError::Line(6, _))), "{rest}");
+        }
+        let crowd: String = (5..=33).map(witness_line).collect();
+        assert_eq!(policy(&crowd).unwrap_err(), PolicyError::Line(34, "too many witnesses"));
+    }
+
+    #[test]
+    fn a_policy_has_one_log_and_one_quorum() {
+        let second_log = format!("log {}\nquorum w1", LogKey::new("other", [5; 32]).unwrap().verifier);
+        for rest in ["", "quorum w1\nquorum none", second_log.as_str()] {
+            assert_eq!(policy(rest).unwrap_err(), PolicyError::Incomplete, "{rest}");
+        }
+        assert_eq!(Policy::parse("quorum none\n").unwrap_err(), PolicyError::Incomplete);
+    }
+}

@@ -1,0 +1,239 @@
+//! The owner of all four nodes copies their homes, decides an event, restores the copies, and decides another.
+//!
+//! **Checks**: the auditor refuses the second history while it is shorter, equal and longer, and its evidence verifies.
+//! Stock witnesses refuse all three, although the owner has the log's key. Only the first receipt verifies with the
+//! log, and only with enough cosignatures. Dead witnesses stop neither the nodes nor the log. A stock client reads a
+//! log of more than one tile.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::{fs, io};
+
+use cybermesh_proto::Code;
+use cybermesh_service::Exit;
+use rustix::process::Signal;
+use tokio::process::Command;
+
+use crate::error::ensure;
+use crate::load::finding;
+use crate::operator::{certified, edit_settings, signal_process};
+use crate::witnesses::{COUNT, Witnesses};
+use crate::{Plan, TestCluster, TestError};
+
+/// The number of entries in a full tile.
+const TILE: u64 = 256;
+/// The first history goes on for 12 heights after its event, so the second one is still shorter after its own event.
+const LEAD: u64 = 12;
+/// A chain can pass a height between two looks. The owner then restores the homes again, up to 10 times.
+const RESTORES_MAX: usize = 10;
+const UNHEALTHY: i32 = Exit::Unhealthy as i32;
+const REFUSED: i32 = Exit::VerificationFailed as i32;
+
+/// Runs the attack, and returns the rows of its report.
+pub async fn run(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestError> {
+    let mut plan = plan.clone();
+    // Quick idle blocks fill the first tile.
+    plan.settings.push(("core.idle_block_ms".into(), "10".into()));
+    TestCluster::run(&plan, async |cluster| scenario(cluster).await).await
+}
+
+async fn scenario(cluster: &mut TestCluster) -> Result<Vec<(&'static str, String)>, TestError> {
+    let output = cybermesh(cluster, "audit follow auditor", 0).await?;
+    let log_key = output.split('"').find(|text| text.starts_with("cybermesh/") && text.contains('+'));
+    let log_key = log_key.ok_or_else(|| io::Error::other("the auditor has not printed its key"))?;
+    let mut witnesses = Witnesses::start(&cluster.local.folder, log_key).await?;
+    cybermesh(cluster, "audit follow auditor --witnesses 3-of-3", 0).await?;
+    reach(cluster, TILE).await?;
+
+    // `TestCluster::kill_all` would report the second history as equivocation.
+    cluster.local.kill_all()?;
+    edit_settings(cluster, "idle_block_ms = 10\n", "idle_block_ms = 400\n")?;
+    for index in 0..cluster.n() {
+        copy(cluster, &cluster.name(index), &format!("backup-{index}")).await?;
+    }
+    copy(cluster, "auditor", "auditor-backup").await?;
+    let top = first_history(cluster, &mut witnesses).await?;
+    read_with_stock_client(cluster, top).await?;
+
+    let mut refused = BTreeMap::new();
+    for _ in 0..RESTORES_MAX {
+        second_history(cluster).await?;
+        for target in [0, top, top + 1] {
+            reach(cluster, target).await?;
+            if let Some(height) = refuse_fork(cluster, &witnesses, top).await? {
+                refused.insert(height.cmp(&top), height);
+            }
+        }
+        if refused.len() == 3 {
+            compare_receipts(cluster).await?;
+            return Ok(vec![("true height", top.to_string()), ("refused heights", format!("{refused:?}"))]);
+        }
+    }
+    Err(TestError::Violation(format!("the second history stood only at {refused:?}, and the first at {top}")))
+}
+
+/// Decides the true event while two witnesses are dead, and revives them one by one. Returns the cosigned height.
+async fn first_history(cluster: &mut TestCluster, witnesses: &mut Witnesses) -> Result<u64, TestError> {
+    witnesses.kill(1);
+    witnesses.kill(2);
+    start_and_decide(cluster, 1, "true.cmr").await?;
+    let decided = certified(cluster).await;
+    cybermesh(cluster, "audit follow auditor --witnesses 2-of-3", UNHEALTHY).await?;
+    cybermesh(cluster, "verify receipt true.cmr --log auditor", 0).await?;
+    cybermesh(cluster, "verify receipt true.cmr --log auditor --witnesses 2-of-3", REFUSED).await?;
+
+    witnesses.spawn(1).await?;
+    cybermesh(cluster, "audit follow auditor --witnesses 2-of-3", 0).await?;
+    cybermesh(cluster, "verify receipt true.cmr --log auditor --witnesses 2-of-3", 0).await?;
+    cybermesh(cluster, "verify receipt true.cmr --log auditor --witnesses 3-of-3", REFUSED).await?;
+
+    witnesses.spawn(2).await?;
+    reach(cluster, decided + LEAD).await?;
+    cybermesh(cluster, "audit follow auditor --witnesses 3-of-3", 0).await?;
+    log_height(cluster, "auditor")
+}
+
+/// Checks that torchwood accepts the policy, the cosigned checkpoint and every entry.
+async fn read_with_stock_client(cluster: &TestCluster, top: u64) -> Result<(), TestError> {
+    let output = execute(cluster, Command::new("read-log"), "auditor/public 3-of-3", 0).await?;
+    let entries: Vec<_> = output.lines().collect();
+    ensure(entries.len() as u64 == top + 1 && entries[0] == cluster.local.chain.to_string(), || {
+        format!("the stock client has read another log than that of height {top}: {output}")
+    })?;
+
+    let mut client = cluster.client().await?;
+    for height in [1, TILE - 1, TILE, top] {
+        let hash = client.block(height, 0, 0).await?.decision.hash().to_string();
+        ensure(entries[height as usize] == hash, || {
+            format!("entry {height} is not the hash of its decision")
+        })?;
+    }
+    Ok(())
+}
+
+/// Restores the homes and decides the other event. The owner continues a copy of the log, with its key.
+async fn second_history(cluster: &mut TestCluster) -> Result<(), TestError> {
+    cluster.local.kill_all()?;
+    for index in 0..cluster.n() {
+        copy(cluster, &format!("backup-{index}"), &cluster.name(index)).await?;
+    }
+    copy(cluster, "auditor-backup", "owner").await?;
+    execute(cluster, Command::new("rm"), "-f false.cmr", 0).await?;
+    start_and_decide(cluster, 2, "false.cmr").await
+}
+
+/// Holds the second history still, and shows it to a copy of the auditor and to the witnesses. Returns its height,
+/// unless a message that was under way has moved it meanwhile.
+async fn refuse_fork(
+    cluster: &TestCluster,
+    witnesses: &Witnesses,
+    top: u64,
+) -> Result<Option<u64>, TestError> {
+    signal_peers(cluster, Signal::STOP)?;
+    cybermesh(cluster, "audit follow owner", 0).await?;
+    let before = log_height(cluster, "owner")?;
+
+    copy(cluster, "auditor", "victim").await?;
+    expect_fork(cluster, "audit follow victim").await?;
+    cybermesh(cluster, "verify fork victim/fork.cmf", 0).await?;
+    ensure(checkpoint(cluster, "victim")? == checkpoint(cluster, "auditor")?, || {
+        "the second history has changed the auditor's checkpoint".into()
+    })?;
+
+    let output = expect_fork(cluster, "audit follow owner --witnesses 2-of-3").await?;
+    // A round without a quorum publishes no checkpoint.
+    cybermesh(cluster, "audit follow owner", 0).await?;
+    let height = log_height(cluster, "owner")?;
+    if height != before {
+        return signal_peers(cluster, Signal::CONT).map(|()| None);
+    }
+    for index in 0..COUNT {
+        let reason = match height.cmp(&top) {
+            Ordering::Less => {
+                // Our client gives up when it learns the witness's size, but the owner would insist.
+                let response = witnesses.submit(index, top + 1, &checkpoint(cluster, "owner")?).await?;
+                ensure(response.starts_with("HTTP/1.0 400"), || format!("w{index} answered {response}"))?;
+                "a longer history"
+            }
+            Ordering::Equal | Ordering::Greater => "another history",
+        };
+        let refusal = format!("w{index}: the witness has cosigned {reason}");
+        ensure(output.contains(&refusal), || format!("expected `{refusal}` in {output}"))?;
+    }
+
+    signal_peers(cluster, Signal::CONT)?;
+    Ok(Some(height))
+}
+
+/// Both receipts have valid certificates. Only the auditor's log or the witnesses tell them apart.
+async fn compare_receipts(cluster: &TestCluster) -> Result<(), TestError> {
+    cybermesh(cluster, "verify receipt false.cmr", 0).await?;
+    cybermesh(cluster, "verify receipt false.cmr --log owner/public --witnesses 2-of-3", REFUSED).await?;
+    for log in ["auditor", "auditor/public --witnesses 3-of-3"] {
+        cybermesh(cluster, &format!("verify receipt true.cmr --log {log}"), 0).await?;
+        cybermesh(cluster, &format!("verify receipt false.cmr --log {log}"), REFUSED).await?;
+    }
+    Ok(())
+}
+
+/// Starts the nodes, and saves the receipt of a finding. Each call uses the same producer and sequence number.
+async fn start_and_decide(cluster: &mut TestCluster, number: u64, receipt: &str) -> Result<(), TestError> {
+    cluster.start_all()?;
+    cluster.ready().await?;
+    let event = cluster.producers()?.remove(0).sign(finding(number)).map_err(io::Error::other)?;
+    fs::write(cluster.local.folder.join("event.bin"), event)?;
+    cybermesh(cluster, &format!("event send event.bin --receipt {receipt}"), 0).await.map(drop)
+}
+
+async fn reach(cluster: &mut TestCluster, height: u64) -> Result<(), TestError> {
+    let has_reached = async |cluster: &TestCluster| certified(cluster).await >= height;
+    cluster.until(&format!("height {height} is certified"), has_reached).await
+}
+
+/// Sends a signal to all nodes but the first, which answers the commands.
+fn signal_peers(cluster: &TestCluster, signal: Signal) -> Result<(), TestError> {
+    let mut peers = cluster.local.nodes.iter().skip(1).filter_map(|node| node.pid());
+    peers.try_for_each(|pid| signal_process(pid, signal))
+}
+
+fn checkpoint(cluster: &TestCluster, log: &str) -> io::Result<String> {
+    fs::read_to_string(cluster.local.folder.join(log).join("public/checkpoint"))
+}
+
+fn log_height(cluster: &TestCluster, log: &str) -> Result<u64, TestError> {
+    let size = checkpoint(cluster, log)?.lines().nth(1).and_then(|line| line.parse::<u64>().ok());
+    Ok(size.ok_or_else(|| io::Error::other("the checkpoint has no size"))? - 1)
+}
+
+async fn copy(cluster: &TestCluster, from: &str, to: &str) -> Result<(), TestError> {
+    execute(cluster, Command::new("rm"), &format!("-rf {to}"), 0).await?;
+    execute(cluster, Command::new("cp"), &format!("-a {from} {to}"), 0).await.map(drop)
+}
+
+async fn expect_fork(cluster: &TestCluster, words: &str) -> Result<String, TestError> {
+    let output = cybermesh(cluster, words, REFUSED).await?;
+    ensure(output.contains(Code::LogFork.name()), || format!("`{words}` names no fork: {output}"))?;
+    Ok(output)
+}
+
+async fn cybermesh(cluster: &TestCluster, words: &str, exit: i32) -> Result<String, TestError> {
+    let mut command = Command::new(&cluster.program);
+    command.env("CYBERMESH_HOME", &cluster.local.folder).env("CYBERMESH_NODE", cluster.name(0));
+    execute(cluster, command, &format!("{words} --genesis {} --output json", cluster.local.chain), exit).await
+}
+
+/// Runs a command in the cluster's folder, checks its exit code, and returns its output.
+async fn execute(
+    cluster: &TestCluster,
+    mut command: Command,
+    words: &str,
+    exit: i32,
+) -> Result<String, TestError> {
+    let done =
+        command.args(words.split(' ')).current_dir(&cluster.local.folder).kill_on_drop(true).output().await?;
+    let output = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+    ensure(done.status.code() == Some(exit), || {
+        format!("`{words}` ended with {}, not {exit}: {output}", done.status)
+    })?;
+    Ok(output)
+}

@@ -1,0 +1,79 @@
+"""A chain of four validators in memory, which certifies whatever a test of the Python kit gives it."""
+
+from cybermesh import cbor, hashes, trees
+from cybermesh.announced import encode_value
+from cybermesh.consensus import Decision, EpochChange
+from cybermesh.events import event_id
+from cybermesh.hashes import ZERO
+from cybermesh.keyring import PrivateKey
+from cybermesh.keys import ED25519
+from cybermesh.messages import CONTROL_RECORD, LEAF
+from cybermesh.protobuf import encode
+from cybermesh.records import COMMITS, EPOCHS, CommitsRecord
+
+EVENTS, POLICY = ("control.events.v1", 3), ("control.policy.v1", 0)
+# The mock broker of librdkafka creates topics with four partitions.
+TOPICS = [(COMMITS[0], 1), (EPOCHS[0], 1), (EVENTS[0], 4), (POLICY[0], 4)]
+
+
+def _keys(name: str) -> list:
+    return [PrivateKey(ED25519, hashes.sha256(f"{name} {index}".encode())) for index in range(4)]
+
+
+def _validators(name: str) -> list:
+    """Returns a set that no node would admit, because it repeats a name and has weak keys."""
+    return [[name, key.public(), bytes(1952), ZERO] for key in _keys(name)]
+
+
+class Chain:
+    """`trust` is the genesis with its hash, and `published` has the partition and the value of each outbound record."""
+
+    def __init__(self):
+        self.validators, self.protocol, self.height = "first", 1, 0
+        self.epoch_changes, self.published = [], []
+        first = _validators(self.validators)
+        genesis = cbor.encode([1, "lab", ZERO, 0, 1, first, None, [1024], TOPICS, [], [], [], self.protocol, None])
+        self.head = [1, 0, 1, first, self.protocol, hashes.tagged(hashes.GENESIS_CONTENT, genesis)]
+        self.id = hashes.tagged(hashes.GENESIS, cbor.encode(self.head))
+        self.trust = genesis, self.id
+
+    def decide(self, tx_root=ZERO, outbox=(0, ZERO, ZERO, ZERO), following=None) -> tuple:
+        """Returns the next decision and its certificate as lists. `following` has the next validators and version."""
+        self.height += 1
+        validators, protocol = following or (self.validators, self.protocol)
+        sets = [hashes.tagged(hashes.VALIDATOR_SET, cbor.encode(_validators(name))) for name in (self.validators, validators)]
+        place = [len(self.epoch_changes), self.height, self.height]
+        roots = [[1, tx_root], ZERO, [0, ZERO], list(outbox)]
+        decision = [1, self.id, *place, ZERO, self.height, ZERO, ZERO, *roots, *sets, self.protocol, protocol]
+
+        statement = [*place, Decision.from_cbor(decision).hash()]
+        message = hashes.pae(hashes.ATTESTATION, cbor.encode([self.id, *statement]))
+        return decision, [*statement, [b"\x07", [key.sign(message) for key in _keys(self.validators)[:3]]]]
+
+    def change_epoch(self, validators: str, protocol: int) -> None:
+        change = [*self.decide(following=(validators, protocol)), _validators(validators)]
+        self.validators, self.protocol = validators, protocol
+        self.epoch_changes.append(change)
+        self.published.append((EPOCHS, encode_value(EpochChange.from_cbor(change))))
+
+    def emit(self, event: bytes = b"") -> None:
+        """Decides a height with two records of `EVENTS` and one of `POLICY`, each with this event."""
+        number = 1 + sum(partition_id == COMMITS for partition_id, _ in self.published)
+        places = [(*EVENTS, 2 * number - 1), (*EVENTS, 2 * number), (*POLICY, number)]
+        leaves = [
+            LEAF.new(topic=topic, partition=partition, seq=seq, value=seq.to_bytes(32), event=event and event_id(event))
+            for topic, partition, seq in places
+        ]
+        covered = [encode(LEAF, leaf) for leaf in leaves]
+
+        heads = [[0, [number]], [1, [len(self.epoch_changes)]], [2, [0, 0, 0, 2 * number]], [3, [number, 0, 0, 0]]]
+        outbox = 3, trees.root(covered), hashes.tagged(hashes.HEADS, cbor.encode(heads)), ZERO
+        decision, certificate = self.decide(outbox=outbox)
+        self.published.append((COMMITS, encode_value(CommitsRecord.from_cbor([decision, [1, certificate], heads]))))
+
+        first, second, third = map(trees.leaf_hash, covered)
+        paths = [second, third], [first, third], [trees.node_hash(first, second)]
+        for index, leaf in enumerate(leaves):
+            leaf.event = event
+            record = CONTROL_RECORD.new(leaf=leaf, height=self.height, index=index, path=paths[index])
+            self.published.append(((leaf.topic, leaf.partition), encode(CONTROL_RECORD, record)))
