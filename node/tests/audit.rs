@@ -247,6 +247,7 @@ async fn queries_and_exports_cover_the_chain_and_all_nodes() {
     assert_eq!(cluster.export(&format!("--agent mallory --since 1h --until {at}")), "");
     assert_answer(cluster.audit("verify --home node-3 --since 1h"), 0, "no defect");
     assert_answer(cluster.audit("stats --principal key:mallory"), 0, "\"refused\":\"1\"");
+    assert_answer(cluster.audit("stats"), 0, "may count several requests");
     let over_http = |query: &str| cluster.get(2, &format!("/v1/audit?principal=key:mallory&{query}")).1;
     assert_eq!(over_http(&format!("since={at}"))["lines"][0]["index"], login["index"]);
     assert_eq!(over_http(&format!("until={at}"))["lines"], Value::Array(Vec::new()));

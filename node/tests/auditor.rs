@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use crate::common;
 use crate::pruned::cli;
 use crate::test_node::rights::grant;
-use crate::test_node::{Node, serve_grpc};
+use crate::test_node::{Node, endpoint_at, serve_grpc};
 
 static BEGAN_US: LazyLock<u64> = LazyLock::new(now_us);
 
@@ -94,6 +94,7 @@ impl Auditor {
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(rounds.len() == 2 && rounds[1].contains(part), "{rounds:?}");
+        assert!(rounds[0].contains("verifier_key") && !rounds[1].contains("verifier_key"));
     }
 
     /// Ends a run exactly at the write of a file, without any cleanup, by a folder in place of the temporary file.
@@ -145,7 +146,7 @@ async fn node_behind_is_no_fork_and_a_frozen_chain_is_no_success() {
     let auditor = Auditor::of(&[&behind, &node]).await;
     auditor.expect("audit follow log", 0, "0 to 5");
     auditor.connect(Vec::new(), &[&behind]).await;
-    auditor.expect("audit follow log", 3, "behind");
+    auditor.expect("audit follow log", 3, "restored from a backup");
     auditor.expect_to_stay("behind");
     assert!(!auditor.path("log/fork.cmf").exists());
 
@@ -226,6 +227,7 @@ async fn gap_is_named_and_a_late_folder_proves_only_newer_heights() {
     auditor.expect("verify receipt 2.cmr --log late", 0, "verified");
     auditor.expect("verify receipt 1.cmr --log late", 6, "log.unproven");
     auditor.expect("verify records late", 6, "record.missing");
+    auditor.expect("verify records late", 6, "--from 300");
     auditor.expect("verify records late --from 300", 0, "from height 300 to 1301");
 }
 
@@ -310,10 +312,14 @@ async fn tenant_keeps_only_its_records_and_notices_their_loss() {
     fs::write(auditor.path("token"), token).unwrap();
     auditor.expect("audit follow all --records", 0, "");
     auditor.expect("verify records all", 0, "verified");
-    auditor.expect("audit follow log --records --token-file token", 3, "--part");
-    auditor.expect("audit follow log --records --part --token-file token", 0, "");
+    auditor.expect("verify records all --subject 192.0.2.1", 0, "ip 192.0.2.1: 0 changes");
+    auditor.expect("audit follow all", 0, "0 of 0 new ones checked and kept; only `verify records`");
+    auditor.connect(Vec::new(), &[&node, &node]).await;
+    let stalled = auditor.expect("audit follow log --records --token-file token", 3, "--clearance any");
+    assert_eq!(stalled.to_string().matches("the nodes gave").count(), 1);
+    auditor.expect("audit follow log --records --part --token-file token", 0, "the rest is beyond");
     auditor.expect("verify records log", 6, "record.missing");
-    let count = auditor.expect("verify records log --part", 0, "verified")["records"].clone();
+    let count = auditor.expect("verify records log --part", 0, "not proven complete")["records"].clone();
 
     let print = ["verify", "records", "log", "--part", "--print", "--genesis", &node.chain_id().to_string()];
     let printed = String::from_utf8(common::run(auditor.0.path(), &print, &[]).stdout).unwrap();
@@ -323,7 +329,7 @@ async fn tenant_keeps_only_its_records_and_notices_their_loss() {
     records[100_000] ^= 1;
     for damaged in [&records[..], &records[..50_000], &records[..0]] {
         fs::write(auditor.path("log/records"), damaged).unwrap();
-        auditor.expect("verify records log --part", 6, "");
+        auditor.expect("verify records log --part", 6, "restore the folder");
     }
     grow(&mut node, 1);
     auditor.expect("audit follow log --token-file token", 6, "record.missing");
@@ -339,6 +345,26 @@ async fn node_loads_no_record_of_a_forbidden_topic() {
     let auditor = Auditor::of(&[&node]).await;
     fs::write(auditor.path("token"), token).unwrap();
     auditor.expect("audit follow log --records --part --token-file token", 0, "one history");
+    auditor.expect("verify records log --part", 6, "could read none");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn public_part_and_a_folder_of_another_policy_are_refused() {
+    let node = node_at(1);
+    let auditor = Auditor::of(&[&node]).await;
+    auditor.write_policy("audit follow log", "quorum none");
+    auditor.expect("audit follow log/public", 2, "the public part");
+    assert!(!auditor.path("log/public/log.key").exists());
+    auditor.expect("audit follow other --witnesses policy", 2, "the enrolled folder");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_cluster_is_not_blamed_on_one_node() {
+    let auditor = Auditor::new();
+    let dead = [1, 2]
+        .map(|port| Endpoint { name: format!("node-{port}"), ..endpoint_at(&format!("127.0.0.1:{port}")) });
+    Endpoints::new(node_at(0).chain_id(), Vec::from(dead)).write(auditor.0.path()).unwrap();
+    auditor.expect("audit follow log", 3, "no node is available");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -347,7 +373,7 @@ async fn round_without_a_new_height_remembers_to_keep_records() {
     let auditor = Auditor::of(&[&node]).await;
     auditor.expect("audit follow log", 0, "");
     auditor.expect("audit follow log --records", 0, "");
-    auditor.expect("verify records log", 6, "log.empty");
+    auditor.expect("verify records log", 6, "no records yet");
     auditor.save_receipt(&mut node, 1);
     auditor.expect("audit follow log", 0, "");
     assert_eq!(auditor.expect("verify records log --from 2", 0, "")["first"], 2);
@@ -359,14 +385,16 @@ async fn lost_key_is_replaced_under_a_new_origin_and_the_history_stays() {
     let auditor = Auditor::of(&[&node]).await;
     auditor.save_receipt(&mut node, 1);
     auditor.expect("audit follow log", 0, "");
-    auditor.expect("audit follow log --origin-suffix 2", 2, "another suffix");
+    auditor.expect("audit follow log --origin-suffix 2", 2, "already has an origin");
     fs::remove_file(auditor.path("log/log.key")).unwrap();
+    auditor.expect("audit follow log", 5, "a folder without log.key");
     auditor.write_policy("audit follow log --origin-suffix 2", "quorum none");
 
     auditor.interrupt("audit follow log --witnesses policy", "log/public/checkpoint");
     auditor.expect("audit follow log --witnesses policy", 0, "");
     let origin = format!("cybermesh/{}/2", node.chain_id());
     auditor.expect("verify receipt 1.cmr --log log/public --witnesses policy", 0, &origin);
+    auditor.expect("verify receipt 1.cmr --log log --witnesses policy", 0, "could cosign two histories");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,6 @@
 
 use core::fmt;
 
-use crate::Refusal;
-
 /// The effect of a code on the transaction that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Class {
@@ -85,12 +83,6 @@ impl Outcome {
     #[must_use]
     pub fn remedy(self) -> &'static str {
         self.code().unwrap_or(Code::OutcomeUnknown).remedy()
-    }
-
-    /// Returns the error of a caller that needed `item` applied.
-    #[must_use]
-    pub fn refusal(self, item: &str) -> Refusal {
-        Refusal::new(self.code().unwrap_or(Code::OutcomeUnknown), format!("{item} ended with {self}"))
     }
 
     /// Explains the outcome.

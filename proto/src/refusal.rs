@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::Code;
+use crate::{Code, Outcome};
 
 /// The rejection of external input, with a stable code and a human-readable note. A refusal never signals an
 /// internal error.
@@ -43,4 +43,12 @@ pub(crate) fn ensure(
     note: impl FnOnce() -> Cow<'static, str>,
 ) -> Result<(), Refusal> {
     if condition { Ok(()) } else { Err(Refusal::new(code, note())) }
+}
+
+impl Outcome {
+    /// Returns the error of a caller that needed `item` applied.
+    #[must_use]
+    pub fn refusal(self, item: &str) -> Refusal {
+        Refusal::new(self.code().unwrap_or(Code::OutcomeUnknown), format!("{item} ended with {self}"))
+    }
 }

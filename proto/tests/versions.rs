@@ -49,6 +49,7 @@ fn limits_of_all_versions_are_frozen() {
         EVENT_TEXT_MAX = 256,
         CUSTODY_HOPS_MAX = 16,
         SIGNATURES_MAX = 4,
+        SIGNATURES_READ_MAX = 16,
         KEY_TYPES_MAX = 64,
         NAME_BYTES_MAX = 64,
         VALUE_BYTES_MAX = 256,

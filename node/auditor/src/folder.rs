@@ -110,6 +110,10 @@ pub(crate) struct Folder {
 impl Folder {
     /// Opens or creates the folder, and adds its epoch ends to `known`.
     pub(crate) fn open(path: &Path, known: &mut EpochMemory, suffix: Option<u16>) -> Result<Self, Failure> {
+        if path.join(CHECKPOINT).exists() {
+            let what = format!("{} is the public part of a log, which must hold no key", path.display());
+            return Err(Failure::usage(what, "name the auditor's whole folder, or a new one"));
+        }
         let lock = make_folder(path).and_then(|()| File::open(path));
         let lock = lock.map_err(|error| Failure::file(path, &error))?;
         lock.try_lock().map_err(|error| Failure::lock(path, &error, "run one auditor for each folder"))?;
@@ -231,13 +235,18 @@ fn read_key(path: &Path, chain: ChainId, suffix: Option<u16>, is_new: bool) -> R
             .map_err(|error| Failure::file(path, &std::io::Error::other(error.to_string())))?;
         write_private(path, &[seed.as_slice(), wanted.as_bytes()].concat())?;
     }
-    let remedy = "restore the key from a backup, or remove it and make a new one with --origin-suffix";
+    let remedy =
+        "restore the key from a backup, or let a folder without log.key make a new one with --origin-suffix";
     let bytes = files::read(path, 64).map_err(|failure| failure.with_remedy(remedy))?;
     match bytes.split_first_chunk::<32>() {
         Some((seed, kept)) if suffix.is_none() || kept == wanted.as_bytes() => {
             Ok(LogKey::new(&format!("cybermesh/{chain}{}", String::from_utf8_lossy(kept)), *seed)?)
         }
-        _ => Err(Failure::usage(format!("{} is damaged, or has another suffix", path.display()), remedy)),
+        Some(_) => Err(Failure::usage(
+            format!("{} already has an origin, which does not end with {wanted}", path.display()),
+            "leave out --origin-suffix; to begin anew at the witnesses, first move the key away",
+        )),
+        None => Err(Failure::usage(format!("{} is damaged", path.display()), remedy)),
     }
 }
 

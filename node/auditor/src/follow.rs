@@ -5,7 +5,7 @@
 //! the folder. Certificates of retired keys raise an alarm instead, because a thief of such keys could stop it for good.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -62,8 +62,12 @@ pub struct Report {
     pub origin: String,
     /// The key that witnesses and policies need.
     pub verifier_key: String,
-    /// The failures of single nodes and witnesses.
-    pub problems: Vec<String>,
+    /// In a folder with records: how many the round has kept, and how many the new heights have.
+    pub records: Option<(u64, u64)>,
+    /// The witnesses that have cosigned, if they make a quorum.
+    pub cosigned: Vec<String>,
+    /// The failures of single nodes and witnesses, without the alarm.
+    pub problems: BTreeSet<String>,
     /// The reason why the round is no success.
     pub alarm: Option<Failure>,
 }
@@ -79,8 +83,10 @@ pub async fn follow(
     let mut known = options.memory.clone().unwrap_or_else(|| EpochMemory::new(cluster.chain));
     let mut folder = Folder::open(path, &mut known, options.origin_suffix)?;
     if options.witnesses.as_ref().is_some_and(|policy| policy.log != folder.key.verifier) {
-        let remedy = format!("write `log {}` into it", folder.key.verifier);
-        return Err(Failure::usage("the witness policy names another log", remedy));
+        let what = format!("the witness policy names another log than that in {}", path.display());
+        let remedy =
+            format!("name the enrolled folder, or write `log {}` into the policy", folder.key.verifier);
+        return Err(Failure::usage(what, remedy));
     }
     if let Some(state) = folder.state.take_if(|state| options.records && state.records.is_none()) {
         folder.save(State { records: Some(Extent::EMPTY), ..state })?;
@@ -98,7 +104,17 @@ pub async fn follow(
 
     let start = folder.height();
     let by_speed = nodes.iter().map(|(node, _)| (node, Duration::ZERO)).collect();
-    let mut round = Round { folder, known, options, by_speed, faults: faults(cluster.nodes.len()), failures };
+    let mut round = Round {
+        folder,
+        known,
+        options,
+        by_speed,
+        faults: faults(cluster.nodes.len()),
+        failures,
+        refused: None,
+        kept: 0,
+        made: 0,
+    };
     let current = round.learn_epochs(&nodes)?;
     let target = current.first().map_or(0, |(_, newest)| *newest);
     // A node that lacks early heights gets another turn after a lower node has supplied them.
@@ -111,12 +127,19 @@ pub async fn follow(
         }
     }
     let mut alarm = round.compare(&nodes).await?;
+    // This file stops the folder, so the comparison first gets its chance to keep the evidence of a fork.
+    if let Some(evidence) = &round.refused {
+        keep_first(&path.join(REFUSED), evidence)?;
+    }
     check_not_stopped(path)?;
 
     // A liar can show a newer height and then withhold it, so growth up to any node's height is a success.
     let height = round.folder.height();
     let has_caught_up = height > start && current.iter().any(|(_, newest)| *newest == height);
-    if current.is_empty() || (height < target && !has_caught_up) {
+    let are_down = nodes.is_empty() && round.failures.iter().all(|failure| failure.exit == Exit::Unhealthy);
+    if are_down && cluster.nodes.len() > 1 {
+        alarm = Some(Failure::unhealthy("no node is available", "check the cluster, and the network to it"));
+    } else if current.is_empty() || (height < target && !has_caught_up) {
         alarm = alarm.or_else(|| Some(take_gravest(&mut round.failures, height)));
     }
     round.finish(target, alarm)
@@ -131,6 +154,12 @@ struct Round<'a> {
     /// The number of listed nodes that may lie.
     faults: usize,
     failures: Vec<Failure>,
+    /// The first certified decisions that do not continue the log.
+    refused: Option<Vec<u8>>,
+    /// The number of records that the round has committed.
+    kept: u64,
+    /// The number of records at the heights that the round has committed.
+    made: u64,
 }
 
 impl<'a> Round<'a> {
@@ -167,6 +196,7 @@ impl<'a> Round<'a> {
 
         let kept = self.folder.state.as_ref().and_then(|state| state.records);
         let mut records = kept.or(self.options.records.then_some(Extent::EMPTY));
+        let mut added = 0;
         if let Some(extent) = &mut records {
             let mut start = 0;
             let mut count = 0;
@@ -177,16 +207,24 @@ impl<'a> Round<'a> {
                         return Ok(false);
                     };
                     extent.append(&self.folder.path, &entries)?;
+                    added += entries.iter().map(|entry| entry.records.len() as u64).sum::<u64>();
                     start = end + 1;
                     count = 0;
                 }
             }
         }
+        self.kept += added;
+        self.made =
+            decisions.iter().map(|decision| decision.outbox.count.get()).fold(self.made, u64::saturating_add);
         self.folder.commit(tiles, &decisions, top, records).map(|()| true)
     }
 
     /// Returns the log, the decisions that continue it, and the proof of the last one.
-    async fn fetch_page(&self, node: &Node, target: u64) -> Result<(Tiles, Vec<Decision>, Branch), Failure> {
+    async fn fetch_page(
+        &mut self,
+        node: &Node,
+        target: u64,
+    ) -> Result<(Tiles, Vec<Decision>, Branch), Failure> {
         let refused = |refusal| Failure::refused(format!("refused: the history of {}", node.name), refusal);
         let height = self.folder.height();
         let is_late = self.options.late && height == 0 && target > 1;
@@ -209,8 +247,7 @@ impl<'a> Round<'a> {
         let decisions = node.decisions(height + 1, &top.decision).await?;
         if let Err(refusal) = decisions.iter().try_fold(tip, |tip, decision| tip.step(decision, &known)) {
             let last = self.folder.state.as_ref().map(|state| &state.top);
-            let evidence = encode_canonical(&(refusal.to_string(), last, decisions, top));
-            keep_first(&self.folder.path.join(REFUSED), &evidence)?;
+            self.refused.get_or_insert(encode_canonical(&(refusal.to_string(), last, decisions, top)));
             return Err(refused(refusal));
         }
         Ok((tiles, decisions, top))
@@ -228,7 +265,8 @@ impl<'a> Round<'a> {
             let Some((node, took)) = nodes.next() else {
                 let what =
                     format!("the nodes gave {kept} of {count} records from height {}", decisions[0].height);
-                let remedy = "check the nodes and the client's rights; a tenant's auditor needs --part";
+                let remedy = "check the nodes, and that the client's grant has --tenant '*' --clearance any; \
+                              a tenant's auditor needs --part";
                 self.failures.push(Failure::unhealthy(what, remedy));
                 return None;
             };
@@ -281,9 +319,14 @@ impl<'a> Round<'a> {
             first: state.map_or(0, |state| state.first),
             origin: self.folder.key.verifier.name.clone(),
             verifier_key: self.folder.key.verifier.to_string(),
+            records: state.and_then(|state| state.records).map(|_| (self.kept, self.made)),
+            cosigned: Vec::new(),
             problems: self.failures.iter().map(Failure::to_string).collect(),
             alarm,
         };
+        if let Some(alarm) = &report.alarm {
+            report.problems.remove(&alarm.to_string());
+        }
         let Some(state) = state else { return Ok(report) };
         let note = self.folder.checkpoint(state, self.options.witnesses.is_some())?;
         if let Some(policy) = &self.options.witnesses {
@@ -291,7 +334,8 @@ impl<'a> Round<'a> {
         }
         if target < self.folder.height() {
             let what = format!("behind: no node has reached height {}", self.folder.height());
-            report.alarm.get_or_insert(Failure::unhealthy(what, "try again, or ask another node"));
+            let remedy = "keep this folder, and try again; the nodes lag, or were restored from a backup";
+            report.alarm.get_or_insert(Failure::unhealthy(what, remedy));
         }
         Ok(report)
     }
@@ -302,16 +346,19 @@ impl<'a> Round<'a> {
         // A refusal is not signed, so it counts only if the quorum is missing.
         let mut refused = None;
         for (name, error) in cosign(policy, &mut note, &|old| tiles.consistency_path(old, size).ok()) {
-            report.problems.push(format!("{name}: {error}"));
+            report.problems.insert(format!("{name}: {error}"));
             if matches!(error, WitnessError::Ahead(_) | WitnessError::Inconsistent) {
                 let refusal = Refusal::new(Code::LogFork, error.to_string());
                 refused = Some(Failure::refused(format!("{name} refuses this history"), refusal));
             }
         }
-        if let Err(error) = policy.verify(&note) {
-            let missing = Failure::unhealthy(error.to_string(), "check these witnesses");
-            report.alarm.get_or_insert(refused.unwrap_or(missing));
-            return Ok(());
+        match policy.verify(&note) {
+            Ok(witnessed) => report.cosigned = witnessed.cosigned.into_keys().collect(),
+            Err(error) => {
+                let missing = Failure::unhealthy(error.to_string(), "check these witnesses");
+                report.alarm.get_or_insert(refused.unwrap_or(missing));
+                return Ok(());
+            }
         }
         self.folder.keep_note(&note)
     }

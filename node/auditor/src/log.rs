@@ -16,8 +16,10 @@ use cybermesh_verify::EpochMemory;
 use crate::folder::{CHECKPOINT, COSIGNED, PUBLIC, RETIRED_FORK, State, check_not_stopped};
 use crate::note::{NOTE_BYTES_MAX, Note};
 use crate::policy::{Policy, Witnessed};
-use crate::records::{Extent, Totals};
+use crate::records::{Extent, RESTORE, Totals};
 use crate::tiles::{Tiles, unproven};
+
+const FOLLOW_LATER: &str = "follow again after the chain has made a record";
 
 /// An auditor's whole folder, or a copy of its public part.
 pub struct Log {
@@ -116,14 +118,25 @@ impl Log {
         if self.trees.iter().any(|(_, root)| *root != self.trees[0].1) {
             return Err(unproven("the records end before the cosigned checkpoint".into()));
         }
-        let extent = self.state.as_ref().and_then(|state| state.records);
-        let extent = extent.filter(|extent| *extent != Extent::EMPTY).ok_or_else(|| self.empty("records"))?;
+        let extent =
+            self.state.as_ref().and_then(|state| state.records).ok_or_else(|| self.empty("records"))?;
+        if extent == Extent::EMPTY {
+            return Err(self.empty("records yet").with_remedy(FOLLOW_LATER));
+        }
         let path = self.path.clone();
         let totals = extent.verify(&path, &top, |decision, records| {
-            self.demand(decision)?;
+            self.demand(decision).map_err(|failure| failure.with_remedy(RESTORE))?;
             records.iter().try_for_each(|record| visit(decision, record))
         })?;
-        if totals.kept == 0 { Err(self.empty("records")) } else { Ok(totals) }
+        match (totals.kept, totals.made) {
+            (0, 0) => Err(self.empty("records yet").with_remedy(FOLLOW_LATER)),
+            (0, made) => {
+                Err(self.empty(&format!("records: its client could read none of {made}")).with_remedy(
+                    "if you expect records, check the client's grants with `cybermesh auth verify`",
+                ))
+            }
+            _ => Ok(totals),
+        }
     }
 
     fn empty(&self, wanted: &str) -> Failure {

@@ -75,6 +75,19 @@ impl Policy {
         }
     }
 
+    /// Returns whether two quorums can share no witness, so that even honest witnesses could cosign two histories.
+    pub fn has_disjoint_quorums(&self) -> bool {
+        // A witness serves one history, and a group with disjoint quorums serves both.
+        let mut serve_both = BTreeSet::from([NONE]);
+        for group in &self.groups {
+            let twice = group.members.iter().filter(|member| serve_both.contains(member.as_str())).count();
+            if group.members.len() + twice >= 2 * group.threshold {
+                serve_both.insert(group.name.as_str());
+            }
+        }
+        serve_both.contains(self.quorum.as_str())
+    }
+
     /// Demands the log's origin and signature, and the cosignatures of a quorum.
     pub fn verify(&self, note: &Note) -> Result<Witnessed, NoteError> {
         let checkpoint = note.verify(&self.log)?.clone();
@@ -203,6 +216,20 @@ mod tests {
             let seeds: Vec<u8> = (1..=4_u8).filter(|seed| (subset >> (seed - 1)) & 1 == 1).collect();
             let is_quorum = seeds.len() >= 3 && seeds.contains(&4);
             assert_eq!(policy.verify(&cosigned_by(&seeds)).is_ok(), is_quorum, "{seeds:?}");
+        }
+    }
+
+    #[test]
+    fn quorums_without_a_common_witness_are_recognised() {
+        for (groups, are_disjoint) in [
+            ("group q 1 w1 w2 w3", true),
+            ("group q 2 w1 w2 w3", false),
+            ("group q 2 w1 w2 w3 w4", true),
+            ("group x any w1 w2\ngroup q all x w3", false),
+            ("group x any w1 w2\ngroup q 2 x w3 w4", true),
+        ] {
+            let policy = policy(&format!("{groups}\nquorum q")).unwrap();
+            assert_eq!(policy.has_disjoint_quorums(), are_disjoint, "{groups}");
         }
     }
 

@@ -19,6 +19,9 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use crate::history::last_with_records;
 
 const FILE: &str = "records";
+/// The remedy for a damaged file.
+pub(crate) const RESTORE: &str =
+    "restore the folder from a backup, or keep it and fill a new one with `audit follow NEW --records`";
 
 /// A record has at most 256 KiB.
 pub(crate) type Record = Blob<{ 256 * 1024 }>;
@@ -95,7 +98,8 @@ impl Extent {
         while read.bytes < self.bytes {
             let bytes = read_entry(&mut file).map_err(failed)?;
             let what = format!("unproven: {} at byte {}", path.display(), read.bytes);
-            let (decision, records) = open(&bytes).map_err(|refusal| Failure::refused(what, refusal))?;
+            let (decision, records) =
+                open(&bytes).map_err(|refusal| Failure::refused(what, refusal).with_remedy(RESTORE))?;
             match link.replace(last_with_records(&decision)) {
                 None => totals.first = decision.height,
                 Some(previous) if previous == decision.outbox.previous => {}
@@ -140,4 +144,5 @@ fn open(bytes: &[u8]) -> Result<(Decision, Vec<ControlRecord>), Refusal> {
 
 fn missing(note: &str) -> Failure {
     Failure::refused("the folder has lost records", Refusal::new(Code::RecordMissing, note.to_owned()))
+        .with_remedy(RESTORE)
 }

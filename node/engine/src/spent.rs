@@ -237,7 +237,7 @@ mod tests {
 
     fn event(node: &TestNode, stream: u32, seq: u64) -> Item {
         ItemKind::Event
-            .item(signed(&Event { stream, ..anomaly(&node.producer, seq) }, &node.producer))
+            .item(signed(&Event { stream, seq, ..anomaly(&node.producer, seq % 1_000_000) }, &node.producer))
             .unwrap()
     }
 

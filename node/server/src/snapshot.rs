@@ -45,7 +45,10 @@ impl SnapshotFile {
         let genesis = frames.genesis(trusted)?;
         let mut verifier = HeadVerifier::new(&genesis);
         while verifier.wanted().is_some() {
-            verifier.accept(frames.piece()?, &PureRust).map_err(|refusal| frames.damaged(refusal.note))?;
+            verifier.accept(frames.piece()?, &PureRust).map_err(|refusal| match refusal.code {
+                Code::ProtocolTooNew => frames.refused(refusal.code, "needs a newer program", refusal.note),
+                _ => frames.damaged(refusal.note),
+            })?;
         }
         let head = verifier.finish().ok_or_else(|| frames.damaged("the head is incomplete"))?;
         let wanted = vec![WantedPart::first(head.decision())];

@@ -35,6 +35,8 @@ pub(super) struct Table {
     columns: Vec<&'static str>,
     /// The number of leading columns that aligned text has.
     shown: usize,
+    /// The number of characters up to which a cell widens its column.
+    pub(super) width_max: usize,
     rows: Vec<Vec<Value>>,
     /// The entries of an answer type, which JSON has in place of the rows.
     pub(super) entries: Option<Vec<Value>>,
@@ -54,6 +56,7 @@ impl Table {
             name,
             columns: [shown, exported].concat(),
             shown: shown.len(),
+            width_max: WIDTH_MAX,
             rows,
             entries: None,
             is_continued: false,
@@ -88,7 +91,7 @@ impl Table {
         all.extend(self.rows.iter().map(|row| row.iter().map(cell).collect()));
         let width = |column| {
             let cells = all.iter().filter_map(|row| row.get(column));
-            cells.map(|cell: &String| cell.chars().count()).max().unwrap_or_default().min(WIDTH_MAX)
+            cells.map(|cell: &String| cell.chars().count()).max().unwrap_or_default().min(self.width_max)
         };
         let widths: Vec<usize> = (0..self.shown).map(width).collect();
         let line = |row: &Vec<String>| {
@@ -197,6 +200,11 @@ mod tests {
         let text =
             "\n  title                per hour\n  ' =cmd|\"x\",�[2J����  7\n  '@a                  –\n";
         assert_eq!(table().to_text(), text);
+    }
+
+    #[test]
+    fn long_cell_does_not_widen_the_other_lines() {
+        assert!(Table { width_max: 5, ..table() }.to_text().starts_with("\n  title  per hour\n"));
     }
 
     #[test]

@@ -23,6 +23,7 @@ use cybermesh_verify::{
 
 use super::agent_rows::with_content;
 use super::output::{Answer, plural, shown};
+use super::rule_rows::parse_subject;
 use super::table::write_out;
 use crate::cli::nodes::{GenesisArg, as_of};
 
@@ -95,11 +96,24 @@ pub(super) struct Records {
     #[arg(long, value_name = "HEIGHT", default_value_t = 1)]
     from: u64,
     /// Also list the rules about this subject that were made and lifted. Write it as `rule list` shows it.
-    #[arg(long, value_name = "VALUE")]
-    subject: Option<String>,
+    #[arg(long, value_name = "VALUE", value_parser = parse_listed_subject)]
+    subject: Option<Subject>,
     /// Print only the records, as JSON lines. The exit code tells whether any is missing.
     #[arg(long, conflicts_with = "subject")]
     print: bool,
+}
+
+/// Parses a subject with or without its kind.
+fn parse_listed_subject(text: &str) -> Result<Subject, &'static str> {
+    let subject = match text.split_once(' ') {
+        Some(("automatic", "rules")) => return Ok(Subject::automatic_rules()),
+        Some((kind, value)) => parse_subject(value, Some(kind)),
+        None => parse_subject(text, None),
+    };
+    match subject {
+        Ok(subject) if subject.kind().has_score() => Ok(subject),
+        _ => Err("write an address, a prefix, a host name, or a kind and a value such as 'user alice'"),
+    }
 }
 
 pub(super) fn run(command: Command) -> Result<Answer, Failure> {
@@ -167,7 +181,12 @@ fn demand(
     decision: &Decision,
 ) -> Result<Answer, Failure> {
     if let Some(policy) = policy {
-        let Witnessed { checkpoint, cosigned } = log.demand_witnesses(&read_policy(policy)?, decision)?;
+        let policy = read_policy(policy)?;
+        if policy.has_disjoint_quorums() {
+            let warning = "two quorums of this policy could cosign two histories; demand a majority";
+            answer = answer.field("warning", warning);
+        }
+        let Witnessed { checkpoint, cosigned } = log.demand_witnesses(&policy, decision)?;
         let rows =
             cosigned.into_iter().map(|(name, time)| vec![name, utc_from_ms(time.saturating_mul(1000))]);
         answer = answer.field("origin", checkpoint.origin);
@@ -194,6 +213,7 @@ fn check_records(arguments: &Records) -> Result<Answer, Failure> {
     }
 
     let mut rules = Vec::new();
+    let mut events = 0_u64;
     let Totals { first, kept, made } = log.records(|decision, proven| {
         let Some(leaf) = &proven.leaf else { return Ok(()) };
         let record =
@@ -201,36 +221,48 @@ fn check_records(arguments: &Records) -> Result<Answer, Failure> {
         if arguments.print {
             write_out(&format!("{}\n", record.to_json()))?;
         }
+        events += u64::from(record.event.is_some());
         rules.extend(arguments.subject.as_ref().and_then(|subject| rule_row(record, subject)));
         Ok(())
     })?;
 
     let what = format!("{kept} of {} from height {first} to {}", plural(made, "record"), top.height);
-    if (kept < made && !arguments.part) || first.get() > arguments.from {
-        let note = format!("it has only {what}; --part and --from accept that");
-        return Err(unproven(&arguments.dir, Refusal::new(Code::RecordMissing, note)));
+    let missing = |note: String| unproven(&arguments.dir, Refusal::new(Code::RecordMissing, note));
+    if first.get() > arguments.from {
+        let remedy = format!("pass --from {first} to accept that, or fill a new folder with --records");
+        return Err(missing(format!("its records begin only at height {first}")).with_remedy(remedy));
+    }
+    if kept < made && !arguments.part {
+        return Err(missing(format!("it has only {what}")));
     }
     if arguments.print {
         return Ok(Answer::empty());
     }
+
+    let verdict = if kept < made { "verified, but not proven complete" } else { "verified" };
+    let found = arguments.subject.as_ref().map(|Subject { kind, value }| {
+        format!("{kind} {value}: {} of rules in these records", plural(rules.len(), "change"))
+    });
     Ok(answer
-        .with_headline(format!("verified: {what}"))
+        .with_headline(format!("{verdict}: {what}"))
+        .field_as("applied events", events.to_string(), events)
+        .optional("subject", found)
         .json_field("records", kept)
         .json_field("first", first.get())
         .json_field("height", top.height.get())
-        .table("rules", &["height", "change", "rule", "scope", "until", "reason"], rules))
+        .table("rules", &["height", "time", "change", "rule", "scope", "until", "reason"], rules))
 }
 
-/// Describes the record of a rule, if it is about this subject.
-fn rule_row(record: pb::Record, subject: &str) -> Option<Vec<String>> {
+/// Describes the record of a rule, if the rule covers this subject.
+fn rule_row(record: pb::Record, subject: &Subject) -> Option<Vec<String>> {
     let rule = record.rule?;
-    let attacker = Subject::parse("ip", subject).map(|address| address.of_attacker());
-    if rule.value != subject && attacker.is_none_or(|attacker| attacker.value.as_str() != rule.value) {
+    if !Subject::parse(&rule.kind, &rule.value)?.encloses(subject) {
         return None;
     }
     let what = format!("{} {} {}", ruleaction::of(rule.action), rule.kind, rule.value);
-    let how = if rule.lifted { "lifted" } else { "made" };
-    Some(vec![record.height.to_string(), how.into(), what, rule.scope, shown(rule.expires_at), rule.reason])
+    let (how, until) = if rule.lifted { ("lifted", None) } else { ("made", rule.expires_at) };
+    let time = utc_from_ms(record.time_ms);
+    Some(vec![record.height.to_string(), time, how.into(), what, rule.scope, shown(until), rule.reason])
 }
 
 fn check_fork(file: &Path, memory: Option<&Path>, chain: ChainId) -> Result<Answer, Failure> {
@@ -313,10 +345,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn each_spelling_of_an_address_finds_its_lift_with_the_time() {
+        let rule =
+            pb::Rule { kind: "ip".into(), value: "203.0.113.66".into(), lifted: true, ..Default::default() };
+        let record = pb::Record { rule: Some(rule), time_ms: 1000, ..Default::default() };
+        for text in ["203.0.113.66", "ip 203.0.113.66", "203.0.113.66/32"] {
+            let row = rule_row(record.clone(), &parse_listed_subject(text).unwrap()).unwrap();
+            assert_eq!(row[1..3].join(" "), "1970-01-01T00:00:01.000Z lifted");
+        }
+    }
+
+    #[test]
+    fn mistyped_subject_is_refused() {
+        for text in ["203.0.113.666", "ip 203.0.113.666", "deny ip 203.0.113.66"] {
+            assert!(parse_listed_subject(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
     fn ipv6_address_finds_the_rule_of_its_64() {
         let rule = pb::Rule { kind: "cidr".into(), value: "2001:db8:0:1::/64".into(), ..Default::default() };
         let record = pb::Record { rule: Some(rule), ..Default::default() };
-        let finds = |subject| rule_row(record.clone(), subject).is_some();
+        let finds = |text| rule_row(record.clone(), &parse_listed_subject(text).unwrap()).is_some();
         assert!(finds("2001:db8:0:1::/64"));
         assert!(finds("2001:db8:0:1::7"));
         assert!(!finds("2001:db8:0:2::7"));

@@ -7,7 +7,7 @@ use crate::hash::{sha256, tagged_parts};
 use crate::keys::Algorithm;
 use crate::limits::{BUNDLE_EVENTS_MAX, NONCE_BYTES, SIGNATURES_MAX};
 use crate::message::pb::event::v1 as pb;
-use crate::message::{Half, signature_halves};
+use crate::message::{Half, signature_halves, signature_list};
 use crate::pae::pae;
 use crate::refusal::ensure;
 use crate::{Code, Digest, ItemId, Kid, Refusal};
@@ -22,9 +22,9 @@ pub struct Seal {
     pub(super) count: u16,
     pub(super) root: Digest,
     pub(super) producer: Kid,
-    pub(super) signatures: Vec<pb::Signature>,
-    /// Empty if a decided event has signatures that this program cannot check. No key then verifies the seal.
     pub(super) halves: Vec<Half>,
+    /// The signatures of a decided event, in place of `halves`, if this program cannot check them. No key then verifies the seal.
+    unknown: Vec<pb::Signature>,
     pub(super) signature_bytes: usize,
     hash: Digest,
 }
@@ -39,14 +39,15 @@ impl Seal {
         root: Digest,
         checks: Checks,
     ) -> Result<Self, Refusal> {
-        let halves = match halves_of(producer, signatures.clone()) {
-            Ok(halves) => halves,
-            Err(refusal) if checks == Checks::Admission => return Err(refusal),
-            Err(_) => Vec::new(),
+        let (halves, unknown) = if checks == Checks::Admission {
+            (halves_of(producer, signatures)?, Vec::new())
+        } else {
+            halves_of(producer, signatures.clone())
+                .map_or((Vec::new(), signatures), |halves| (halves, Vec::new()))
         };
         let [_, encoded, _] = split_around(wrapper, SIGNATURES_FIELD);
         let hash = tagged_parts(Domain::SEAL, &statement(count, &root), encoded);
-        Ok(Self { count, root, producer, signatures, halves, signature_bytes: encoded.len(), hash })
+        Ok(Self { count, root, producer, halves, unknown, signature_bytes: encoded.len(), hash })
     }
 
     /// Returns the hash that stands for the whole bundle in a batch, and for its signatures in a transaction leaf.
@@ -70,6 +71,14 @@ impl Seal {
     /// Returns the algorithms of the signatures, ascending.
     pub fn algorithms(&self) -> impl Iterator<Item = Algorithm> {
         self.halves.iter().map(|half| half.algorithm)
+    }
+
+    pub(super) fn signatures(&self) -> Vec<pb::Signature> {
+        if self.halves.is_empty() {
+            return self.unknown.clone();
+        }
+        let halves = self.halves.iter().map(|half| (half.algorithm, half.bytes.to_vec()));
+        signature_list(self.producer, halves.collect())
     }
 }
 

@@ -112,7 +112,7 @@ impl SignedEvent {
         };
         pb::SignedEvent {
             event,
-            signatures: self.seal().signatures.clone(),
+            signatures: self.seal().signatures(),
             nonce: self.nonce.to_vec(),
             index: self.index.into(),
             others: self.seal().count.saturating_sub(1).into(),

@@ -47,15 +47,17 @@ pub(in crate::cli) struct Follow {
 }
 
 pub(super) fn run(arguments: &Follow, format: Format) -> Result<Answer, Failure> {
-    let Some(pause_ms) = arguments.every else { return round(arguments) };
+    let Some(pause_ms) = arguments.every else { return round(arguments, true) };
+    let mut is_first = true;
     loop {
-        round(arguments)?.print(format)?;
+        round(arguments, is_first)?.print(format)?;
+        is_first = false;
         #[allow(clippy::disallowed_methods, reason = "the user has chosen the pause")]
         std::thread::sleep(Duration::from_millis(pause_ms));
     }
 }
 
-fn round(arguments: &Follow) -> Result<Answer, Failure> {
+fn round(arguments: &Follow, is_first: bool) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let options = Options {
         records: arguments.records,
@@ -83,9 +85,16 @@ fn round(arguments: &Follow) -> Result<Answer, Failure> {
     Ok(answer
         .json_field("height", height)
         .optional("newest", top.map(as_of))
-        .field("origin", report.origin)
-        .field("verifier key", report.verifier_key)
+        .optional("records", report.records.map(describe_records))
+        .optional("cosigned by", (!report.cosigned.is_empty()).then(|| report.cosigned.join(", ")))
+        .optional("origin", is_first.then_some(report.origin))
+        .optional("verifier key", is_first.then_some(report.verifier_key))
         .table("problems", &["problem"], report.problems.into_iter().map(|problem| vec![problem]).collect()))
+}
+
+fn describe_records((kept, made): (u64, u64)) -> String {
+    let rest = if kept < made { ", the rest is beyond this client's tenant, clearance or types" } else { "" };
+    format!("{kept} of {made} new ones checked and kept{rest}; only `verify records` rereads older ones")
 }
 
 fn show_progress(height: u64, target: u64) {

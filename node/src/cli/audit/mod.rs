@@ -14,8 +14,10 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use cybermesh_server::audit::Record;
 use cybermesh_service::Failure;
+use serde_json::Value;
 
 use super::output::{Answer, Format, plural};
+use super::table::Table;
 use notes::plain;
 use sources::{CHAIN, Selection};
 
@@ -73,16 +75,18 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         0 => "no line matches".to_owned(),
         _ => format!("the newest {} of {}", newest.len(), plural(matches, "line")),
     };
-    let row = |(log, record): (String, Record)| -> Vec<String> {
+    let row = |(log, record): (String, Record)| -> Vec<Value> {
         let Record { at, kind, from, principal, method, object, tenant, result, reason, count, .. } = record;
         let cells =
             [at, log, kind, principal, from, method, object, tenant, result, count.to_string(), reason];
-        cells.iter().map(|cell| plain(cell)).collect()
+        cells.iter().map(|cell| Value::String(plain(cell))).collect()
     };
     let columns =
         ["at", "log", "kind", "principal", "from", "method", "object", "tenant", "result", "count", "reason"];
-    let answer = Answer::new(headline).table("lines", &columns, newest.into_values().map(row).collect());
-    Ok(notes.attach(answer))
+    let mut table = Table::new("lines", &columns, &[], newest.into_values().map(row).collect());
+    // A time fits, and one long object does not widen all lines.
+    table.width_max = 24;
+    Ok(notes.attach(Answer::new(headline).list(table)))
 }
 
 /// The numbers of accepted and of refused entries, by name.
@@ -117,6 +121,7 @@ fn stats(selection: &Selection) -> Result<Answer, Failure> {
         Ok(())
     })?;
     let answer = Answer::new(format!("totals of {}", plural(lines, "line")))
+        .field("note", "a line may count several requests; principals and results leave out the chain")
         .table("logs", &["log", "ok", "refused"], logs.rows())
         .table("principals", &["principal", "ok", "refused"], principals.rows())
         .table("results", &["result", "ok", "refused"], results.rows());

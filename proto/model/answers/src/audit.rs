@@ -60,7 +60,10 @@ impl AuditFields {
                     "shared" => "partners",
                     _ => "a request",
                 };
-                let reason = format!("{}{path}, by {by}", fact("action"));
+                // A leaf names only the origin of a rule, which must not read as the author of the rule's end.
+                let is_end = matches!(fact("change").as_str(), "lift" | "end_pending");
+                let relation = if is_end { "which came from" } else { "by" };
+                let reason = format!("{}{path}, {relation} {by}", fact("action"));
                 Self { tenant, ..fields(&fact("change"), format!("{kind} {value}"), reason) }
             }
             AuditEntry::Isolation(isolation) => {
@@ -96,5 +99,24 @@ fn cause(change: &AgentChange) -> &'static str {
         (_, Reachability::Absent) => "by an administrator",
         (_, Reachability::Healthy) => "by an acknowledgement",
         (_, Reachability::Stale | Reachability::Unreachable) => "by silence",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::scope::Scope;
+    use cybermesh_proto::wire::Text;
+
+    use super::*;
+
+    #[test]
+    fn lift_is_not_ascribed_to_the_policy_that_made_the_rule() {
+        let reason = |change| {
+            let (kind, value) = (Text::new("ip").unwrap(), Text::new("203.0.113.7").unwrap());
+            let rule =
+                RuleChange { kind, value, action: 1, scope: Scope::new("acme").unwrap(), origin: 2, change };
+            AuditFields::of(&AuditEntry::Rule(rule)).reason
+        };
+        assert_eq!([1, 2].map(reason), ["deny, by a policy", "deny, which came from a policy"]);
     }
 }

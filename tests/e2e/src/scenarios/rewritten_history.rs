@@ -89,7 +89,8 @@ async fn first_history(cluster: &mut TestCluster, witnesses: &mut Witnesses) -> 
 
     witnesses.spawn(2).await?;
     reach(cluster, decided + LEAD).await?;
-    cybermesh(cluster, "audit follow auditor --witnesses 3-of-3", 0).await?;
+    let output = cybermesh(cluster, "audit follow auditor --witnesses 3-of-3", 0).await?;
+    ensure(output.contains("w0, w1, w2"), || format!("the round names no cosigners: {output}"))?;
     log_height(cluster, "auditor")
 }
 
