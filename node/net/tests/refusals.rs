@@ -215,7 +215,7 @@ mod classical {
         let name = ServerName::try_from("127.0.0.1").unwrap();
         let mut stream =
             tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, socket).await.unwrap();
-        stream.write_all(&[&[3], chain.as_slice(), &[0; 40]].concat()).await.unwrap();
+        stream.write_all(&[&[1], chain.as_slice(), &[0; 40]].concat()).await.unwrap();
         stream.read_exact(&mut [0; 73]).await.unwrap();
         let code = stream.read_u16().await.unwrap();
         assert_eq!(stream.read_u16().await.unwrap(), 0, "a refused peer must get no signature");

@@ -28,7 +28,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("node/join", 411),
     ("node/net", 3_395),
     ("node/server", 16_884),
-    ("node/service", 2_520),
+    ("node/service", 2_525),
     ("node/wasm", 533),
     ("proto", 7_542),
     ("proto/api", 128),

@@ -87,14 +87,16 @@ impl Sampler {
             } else if matches!(
                 leaf.topic.as_str(),
                 "control.events.v1" | "control.dlq.v1" | "control.evidence.v1"
-            ) && let Ok(RecordFields { id, signed }) = RecordFields::decode(leaf.value.as_slice())
+            ) && let Ok(RecordFields { id }) = RecordFields::decode(leaf.value.as_slice())
                 && let Some(digest) = Digest::from_slice(&id)
             {
                 // Exactly one record has the event: its outcome if it was applied, or else its dead letter.
-                let event = match signed {
-                    Some(SignedFields { event }) => Some(event),
-                    None if leaf.event.is_empty() => None,
-                    None => EventFields::decode(&*leaf.event).ok(),
+                let event = match leaf.topic.as_str() {
+                    "control.dlq.v1" => DeadLetterFields::decode(leaf.value.as_slice())
+                        .ok()
+                        .map(|letter| letter.original.event),
+                    _ if leaf.event.is_empty() => None,
+                    _ => EventFields::decode(&*leaf.event).ok(),
                 };
                 if let Some(event) = event
                     && let Some(trace) =
@@ -128,9 +130,12 @@ pub fn parse_traceparent(text: &str) -> Option<([u8; 16], [u8; 8], bool)> {
 struct RecordFields {
     #[prost(bytes, tag = 1)]
     id: Vec<u8>,
-    /// Only a dead letter has this field.
-    #[prost(message, optional, tag = 4)]
-    signed: Option<SignedFields>,
+}
+
+#[derive(Message)]
+struct DeadLetterFields {
+    #[prost(message, required, tag = 4)]
+    original: SignedFields,
 }
 
 #[derive(Message)]
