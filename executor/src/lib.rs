@@ -23,8 +23,8 @@
 //! ```
 //! use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 //! use cybermesh_model::chain::Chain;
-//! use cybermesh_executor::genesis::GenesisState;
-//! use cybermesh_executor::memory::MemoryStore;
+//! use cybermesh_executor::block::genesis::GenesisState;
+//! use cybermesh_executor::tree::memory::MemoryStore;
 //! use cybermesh_proto::consensus::{Batch, Header};
 //! use cybermesh_proto::genesis::TrustedGenesis;
 //! use cybermesh_proto::keys::SignatureCheck;
@@ -86,46 +86,14 @@
     )
 )]
 
-mod access;
-pub mod agent;
-pub mod applied;
 pub mod block;
-mod budget;
-mod command;
-mod context;
-mod counting;
-mod decoded;
-mod due;
-mod event;
-pub mod genesis;
-mod governance;
-pub mod log_report;
-mod marks;
-mod members;
-pub mod memory;
-mod offer;
-pub mod outbound;
+pub mod context;
+pub mod events;
+pub mod governance;
 pub mod parallel;
-mod pending;
-mod policy_change;
-mod policy_effect;
-pub mod reachability;
-mod reader;
-mod redrive;
 pub mod registry;
-pub mod replay;
-mod request;
-mod room;
-mod rule;
-pub mod secret;
-mod shared;
-mod state;
-mod subject;
-mod subject_expiry;
-mod transaction;
+mod rules;
 pub mod tree;
-mod verdict;
-mod window;
 
 pub use context::{administrators_at, is_executing_item};
-pub use event::charged_bytes;
+pub use events::event::charged_bytes;

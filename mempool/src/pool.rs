@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::applied::DecidedItem;
+use cybermesh_executor::context::applied::DecidedItem;
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::consensus::{Batch, BatchRef, Evidence};
 use cybermesh_proto::event::Bundle;

@@ -15,7 +15,7 @@ use std::time::Instant;
 // The library brings the program's allocator.
 use cybermesh as _;
 use cybermesh_gateway::{BatchKeys, Mapping, Settings, ShortOptions};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
 use cybermesh_proto::{Digest, Kid};
 
 const LINES: usize = 20_000;

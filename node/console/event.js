@@ -19,7 +19,7 @@ import { refusalAsValue } from './view.js';
 
 /** The page shows the first 4,096 characters of a payload. The receipt has all of it. */
 const PAYLOAD_CHARS_MAX = 4096;
-/** The streams that `node/src/produce.rs` reserves. */
+/** The streams that `node/local/src/produce.rs` reserves. */
 const STREAMS = new Map([[2 ** 32 - 1, 'the stream for benchmarks'], [2 ** 32 - 2, 'the stream for requests of operators']]);
 
 /** @param {ItemDetails} item @returns {Content} */

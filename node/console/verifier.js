@@ -1,4 +1,4 @@
-// Calls the WebAssembly verifier, which is the crate `node/wasm`. `verify.html` embeds this file, so it imports nothing.
+// Calls the WebAssembly verifier, which is the crate `node/console/verifier`. `verify.html` embeds this file, so it imports nothing.
 
 /** @typedef {import('./types.js').Failure} Failure */
 /** @typedef {import('./types.js').ReceiptReport} ReceiptReport */
@@ -22,7 +22,7 @@ export class Verifier {
   }
 
   /**
-   * Runs one operation of `node/wasm/src/lib.rs`.
+   * Runs one operation of `node/console/verifier/src/lib.rs`.
    * @param {string} operation
    * @param {object} request
    * @param {Uint8Array} [bytes]

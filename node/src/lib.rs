@@ -11,12 +11,28 @@
 //! | `local`, `bench`, `produce` | local clusters, the load generator, and an in-process producer |
 //! | `presets` | the policies of the gateway's presets |
 
-mod admin;
+mod agent;
+mod audit;
+mod auth;
+mod authz;
 mod bench;
-mod cli;
-pub mod local;
-pub mod presets;
-pub mod produce;
+mod bridge;
+mod cluster;
+mod console;
+mod dev;
+mod dlq;
+pub mod event;
+mod forward;
+mod gateway;
+mod gov;
+mod key;
+mod node;
+mod policy;
+mod program;
+mod proof;
+mod rule;
+mod shared;
+mod status;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -32,7 +48,7 @@ pub fn run() -> ExitCode {
     cybermesh_keys::install_fast_hasher();
     exit_on_panic();
     cybermesh_service::tls::choose_tls();
-    cli::run(cli::parse())
+    program::run(program::parse())
 }
 
 /// Makes a panic exit the process at once, so that no half-finished work continues.
@@ -41,7 +57,7 @@ pub fn run() -> ExitCode {
 /// outcome code. The Kafka reader catches a panic of the Kafka client while it parses record headers.
 fn exit_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        if cybermesh_executor::is_executing_item() || cybermesh_ingest::kafka::is_decoding_broker_text() {
+        if cybermesh_executor::is_executing_item() || cybermesh_kafka::is_decoding_broker_text() {
             return;
         }
         // `println!` and `eprintln!` panic when a reader such as `head` closes the pipe. A closed pipe is not

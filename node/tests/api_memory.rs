@@ -5,14 +5,11 @@ use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::time::Duration;
 
-use crate::test_node;
-use crate::test_node::rights::grant;
-use crate::test_node::{Node, serve_grpc};
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::Request;
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, Client};
-use cybermesh_server::api::http;
+use cybermesh_node_api::http;
 use cybermesh_service::listen::ApiSettings;
 use futures::{StreamExt as _, stream};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -21,6 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::codegen::Service as _;
 use tonic::transport::Endpoint;
+
+use crate::test_node;
+use crate::test_node::rights::grant;
+use crate::test_node::{Node, serve_grpc};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 

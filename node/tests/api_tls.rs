@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use cybermesh_client::{Channels, Client};
+use cybermesh_node_api::{bind, serve};
 use cybermesh_proto::Code;
 use cybermesh_proto::access::Grant;
 use cybermesh_proto::message::pb::control::v1::SetPrincipal;
 use cybermesh_proto::wire::Text;
-use cybermesh_server::api::{bind, serve};
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::tls::TlsSettings;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -66,7 +66,7 @@ async fn only_clients_of_the_authority_are_served() {
     let endpoint = endpoint_at(&format!("127.0.0.1:{}", listener.address().port()));
     tokio::spawn(serve(
         node.engine.clone(),
-        cybermesh_server::api::http::AnsweringNode::alone("node-1"),
+        cybermesh_node_api::http::AnsweringNode::alone("node-1"),
         listener,
         std::future::pending(),
     ));

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cybermesh_e2e::launch;
+use cybermesh_node_api::audit::{Log, Recorder, Rotation, run_writer};
 use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::{Code, Digest, Refusal};
-use cybermesh_server::audit::{Log, Recorder, Rotation, run_writer};
 use cybermesh_support::Wait;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -223,7 +223,7 @@ async fn queries_and_exports_cover_the_chain_and_all_nodes() {
         cluster.await_height(node, 1).await;
     }
     let key =
-        format!("Authorization: Bearer {}\r\n", cybermesh_server::access::api_key("mallory", [7; 32]).0);
+        format!("Authorization: Bearer {}\r\n", cybermesh_node_api::access::api_key("mallory", [7; 32]).0);
     assert_eq!(get(cluster.local.nodes[2].plan.http, "/v1/rules", &key).unwrap().0, 401);
     let all = until("lines of every log", || {
         let all = cluster.export("--format json");

@@ -30,11 +30,11 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cybermesh::produce::Producer;
 use cybermesh_e2e::launch;
-use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::{Record, dead_letter};
+use cybermesh_kafka::source::{Record, dead_letter};
+use cybermesh_kafka::{Connection, Sender};
 use cybermesh_keys::Signer as _;
+use cybermesh_local::produce::Producer;
 use cybermesh_model::rows::CHUNK_SEQS;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{Code, Refusal};

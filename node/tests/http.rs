@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use cybermesh_engine::{EngineHandle, NodeState};
+use cybermesh_node_api::http::{AnsweringNode, OPENAPI, bind, serve};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
-use cybermesh_server::api::http::{AnsweringNode, OPENAPI, bind, serve};
 use cybermesh_service::listen::ApiSettings;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;

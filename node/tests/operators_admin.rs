@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::{LinkError, PeerState};
+use cybermesh_node_api::audit::Recorder;
+use cybermesh_node_api::health::monitor::Monitor;
+use cybermesh_node_api::{AddressFilter, PeerList};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Code, Height, View};
 use cybermesh_server::admin;
-use cybermesh_server::api::{AddressFilter, PeerList};
-use cybermesh_server::audit::Recorder;
-use cybermesh_server::health::Monitor;
 use prometheus::{IntCounter, Opts, Registry};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

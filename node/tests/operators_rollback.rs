@@ -15,7 +15,7 @@ use cybermesh_proto::consensus::{Decision, DecisionCertificate, Header, QuorumSi
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{DecisionHash, Digest, Height, TimeUs, ValidatorIndex, View};
 use cybermesh_server::home::Home;
-use cybermesh_state::{Commit, Payload, fixtures};
+use cybermesh_state::{Commit, Payload, damage};
 
 use crate::common::Workspace;
 
@@ -194,7 +194,7 @@ fn rollback_refuses_a_running_node_and_never_makes_an_outdated_record_current() 
 fn new_program_replaces_no_store_that_looks_damaged_to_it() {
     let node = Node::new(None);
     fs::write(node.data("program"), "the previous program\n").unwrap();
-    fixtures::delete_row(node.data("state"), "rows", 0).unwrap();
+    damage::delete_row(node.data("state"), "rows", 0).unwrap();
     expect(&node.start(PROGRAM, &[]), &["build.differs", "data/state is damaged"]);
     assert!(!node.data("state/DAMAGED").exists());
     expect(&node.start(PROGRAM, &["--skip-replay-check"]), &["the network cannot start"]);
@@ -206,7 +206,7 @@ fn copy_of_the_same_build_takes_damage_for_damage() {
     node.start(PROGRAM, &[]);
     let program = fs::read_to_string(node.data("program")).unwrap();
     fs::write(node.data("program"), program.replace(", inode ", ", inode 1")).unwrap();
-    fixtures::delete_row(node.data("state"), "rows", 0).unwrap();
+    damage::delete_row(node.data("state"), "rows", 0).unwrap();
     expect(&node.start(PROGRAM, &[]), &["the network cannot start"]);
 }
 

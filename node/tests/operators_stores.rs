@@ -11,7 +11,7 @@ use cybermesh_proto::consensus::{Signed, VoteStatement};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::{BlockId, Digest, Epoch, Height, ValidatorIndex, View};
 use cybermesh_server::home::{Home, Stores};
-use cybermesh_state::fixtures;
+use cybermesh_state::damage;
 
 use crate::common::{Workspace, copy};
 
@@ -186,10 +186,10 @@ fn damaged_missing_or_extra_row_counts_as_damage_and_names_its_subtree() {
     let parameters = keys::single(Space::Parameters);
     let extra = keys::by_name(Space::Parameters, "extra");
     let faults: [&dyn Fn(PathBuf); 4] = [
-        &|state| drop(fixtures::corrupt(&state, "rows", 0).unwrap()),
-        &|state| fixtures::forge_row(&state, &parameters, b"forged").unwrap(),
-        &|state| fixtures::delete_row(&state, "rows", 0).unwrap(),
-        &|state| fixtures::forge_row(&state, &extra, b"extra").unwrap(),
+        &|state| drop(damage::corrupt(&state, "rows", 0).unwrap()),
+        &|state| damage::forge_row(&state, &parameters, b"forged").unwrap(),
+        &|state| damage::delete_row(&state, "rows", 0).unwrap(),
+        &|state| damage::forge_row(&state, &extra, b"extra").unwrap(),
     ];
     for fault in faults {
         let node = Node::new();

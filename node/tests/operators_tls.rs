@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use cybermesh_client::{Channels, Client, Endpoint, Endpoints, connect};
-use cybermesh_server::api::http::OPENAPI;
+use cybermesh_node_api::http::OPENAPI;
 use cybermesh_service::tls::TlsSettings;
 use cybermesh_support::reserve_ports;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, date_time_ymd};

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use cybermesh_client::Endpoints;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_node_api::http;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Item;
-use cybermesh_server::api::http;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_state::StateError;
 use serde_json::Value;

@@ -6,15 +6,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cybermesh_blocks::BlockShape;
 use cybermesh_consensus::record::Writer;
 use cybermesh_engine::{Replayed, replay};
-use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::chain::Chain;
 use cybermesh_proto::protocol::support_in_this_thread;
 use cybermesh_proto::{Epoch, Height, PROTOCOL_VERSION};
 use cybermesh_server::home::{Home, Stores};
-use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::scrub::Scrub;
 use cybermesh_state::{Commit, InstanceId, Owner, Rewind};
 use serde_json::Value;
@@ -143,7 +143,7 @@ fn stores_migrate_only_after_an_activation_and_keep_their_data() {
             reader.synced_generation(),
         );
         let shape = BlockShape { items: 0, rows: 0, ..BlockShape::default() };
-        let mut block = fixtures::next_block(reader, &owner, &shape).unwrap();
+        let mut block = cybermesh_blocks::next_block(reader, &owner, &shape).unwrap();
         block.applied.decision.protocol_version = LATER;
         let stored_blocks = reader.newest().height.get();
         stores.state.commit(&Commit { synced_generation, ..block.commit() }).unwrap();

@@ -10,9 +10,9 @@
 use cybermesh_effects::clock::{Elapsed, measured, process_us};
 use cybermesh_effects::load::{Load, Subjects, TENANT, address_of};
 use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
-use cybermesh_executor::applied::Writes;
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply, simulate};
-use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::context::applied::Writes;
 use cybermesh_executor::tree::{self, Tree, TreeView as _};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_model::rows::{Space, keys};

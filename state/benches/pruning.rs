@@ -11,8 +11,8 @@ use std::fs;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use cybermesh_blocks::BlockShape;
 use cybermesh_proto::{ChainId, Digest, Height};
-use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{Horizon, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore};
 use tempfile::TempDir;
 
@@ -47,8 +47,9 @@ impl Node {
         let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let [state, payload] = ["state", "payload"].map(|name| directory.path().join(name));
         let memory = MemoryBudget::default();
-        let (writes, tree) = fixtures::genesis_rows(FULL.subjects).unwrap();
-        StateStore::create(&state, &OWNER, &memory, &fixtures::initial_state(&writes, &tree)).unwrap();
+        let (writes, tree) = cybermesh_blocks::genesis_rows(FULL.subjects).unwrap();
+        StateStore::create(&state, &OWNER, &memory, &cybermesh_blocks::initial_state(&writes, &tree))
+            .unwrap();
         PayloadStore::create(&payload, &OWNER, &memory).unwrap();
         Self {
             state: StateStore::open(&state, &OWNER, &memory).unwrap(),
@@ -72,7 +73,7 @@ impl Node {
             }
         });
         for _ in 0..blocks {
-            let block = fixtures::next_block(self.state.reader(), &OWNER, shape).unwrap();
+            let block = cybermesh_blocks::next_block(self.state.reader(), &OWNER, shape).unwrap();
             let height = block.applied.decision.height;
             let bodies = block.batches.iter().map(|one| Payload::Batch(height, one.reference.id, &one.bytes));
             self.payload.put(&Vec::from_iter(bodies)).unwrap();

@@ -9,10 +9,10 @@ use std::net::Ipv4Addr;
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
-use cybermesh_executor::applied::{DecidedItem, SearchKeys};
+use cybermesh_blocks::{BlockShape, TENANT};
+use cybermesh_executor::context::applied::{DecidedItem, SearchKeys};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::{ChainId, Code, Count, Digest, ItemId, Kid, TimeUs};
-use cybermesh_state::fixtures::{self, BlockShape, TENANT};
 use cybermesh_state::search::{Condition, GroupBy, Order, Paging, Query, SLICE_BYTES, events};
 use cybermesh_state::{InstanceId, MemoryBudget, Owner, StateReader, StateStore};
 use tempfile::TempDir;
@@ -90,7 +90,7 @@ impl Workload {
         let mut committing = Duration::ZERO;
         let mut merging = Duration::ZERO;
         for first in (0..self.events).step_by(block_events as usize) {
-            let mut block = fixtures::next_block(store.reader(), &OWNER, &FRAME).unwrap();
+            let mut block = cybermesh_blocks::next_block(store.reader(), &OWNER, &FRAME).unwrap();
             let items = (0..).zip(first..self.events.min(first + block_events)).map(|(position, number)| {
                 DecidedItem {
                     id: ItemId(Digest::new(self.random.array())),
@@ -124,7 +124,7 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
 /// Returns a query for the day, by a client whose rights are tested.
 fn query(reader: &StateReader, condition: Option<Condition>) -> Query {
     let conditions = condition.into_iter().chain([events::visible(|_| true)]).collect();
-    Query { times_ms: DAY_MS..2 * DAY_MS, conditions, ..fixtures::all_events(reader) }
+    Query { times_ms: DAY_MS..2 * DAY_MS, conditions, ..cybermesh_blocks::all_events(reader) }
 }
 
 fn search(reader: &StateReader, condition: Condition) -> String {
@@ -202,8 +202,8 @@ fn main() {
         let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let path = directory.path().join("state");
         let memory = MemoryBudget::default();
-        let (writes, tree) = fixtures::genesis_rows(1).unwrap();
-        StateStore::create(&path, &OWNER, &memory, &fixtures::initial_state(&writes, &tree)).unwrap();
+        let (writes, tree) = cybermesh_blocks::genesis_rows(1).unwrap();
+        StateStore::create(&path, &OWNER, &memory, &cybermesh_blocks::initial_state(&writes, &tree)).unwrap();
         let mut store = StateStore::open(&path, &OWNER, &memory).unwrap();
         Workload::new(is_zipf, events - events % HITS).fill(&mut store, block_events);
         is_fast &= measure(store.reader(), events - events % HITS, is_zipf);

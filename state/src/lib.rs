@@ -22,6 +22,8 @@
 mod bytes;
 mod checksum;
 pub mod counter;
+#[cfg(feature = "fixtures")]
+pub mod damage;
 mod databases;
 mod db;
 mod directory;
@@ -29,8 +31,6 @@ pub mod error;
 mod expiry;
 pub mod failpoints;
 mod family;
-#[cfg(feature = "fixtures")]
-pub mod fixtures;
 pub mod owner;
 pub mod payload;
 pub mod record;

@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use cybermesh_blocks::{BlockShape, TENANT, TestBlock};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_model::view::View as _;
 use cybermesh_proto::Height;
-use cybermesh_state::fixtures::{self, BlockShape, TENANT, TestBlock};
 use cybermesh_state::store::Log;
-use cybermesh_state::{StateError, StateStore, Store, Version};
+use cybermesh_state::{StateError, StateStore, Store, Version, damage};
 
 use crate::common::{TestDir, memory, owner};
 
@@ -54,7 +54,7 @@ fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), St
         }
     }
     reader.count_rows("runs")?;
-    let events = fixtures::find_all(reader, &fixtures::all_events(reader))?;
+    let events = cybermesh_blocks::find_all(reader, &cybermesh_blocks::all_events(reader))?;
     assert_eq!(events.len() as u64, 11 * newest.get());
     reader.audit_leaves(0, 1000)?;
     Ok(())
@@ -62,7 +62,7 @@ fn read_everything(mut store: StateStore, blocks: &[TestBlock]) -> Result<(), St
 
 /// Reads and proves every subject's row.
 fn read_state(version: &Version) -> Result<(), StateError> {
-    for key in (0..40).map(fixtures::key) {
+    for key in (0..40).map(cybermesh_blocks::key) {
         let proof = version.proof(&key)?.unwrap();
         assert_eq!(proof.value.map(|value| value.as_slice().to_vec()), version.get(&key)?);
         version.first(&key, &[0xff])?;
@@ -89,7 +89,7 @@ fn closed_store_with(halfway: impl Fn(&StateStore)) -> (TestDir, Vec<TestBlock>)
     let shape = BlockShape { items: 12, rows: 8, subjects: 40, ..BlockShape::default() };
     let mut blocks = Vec::new();
     for _ in 0..BLOCKS {
-        let generated = fixtures::next_block(store.reader(), &owner(), &shape).unwrap();
+        let generated = cybermesh_blocks::next_block(store.reader(), &owner(), &shape).unwrap();
         store.commit(&generated.commit()).unwrap();
         blocks.push(generated);
         if blocks.len() == BLOCKS / 2 {
@@ -131,7 +131,7 @@ fn corrupt_value_is_detected_in_every_family() {
         let rows = dir.open().reader().count_rows(family).unwrap();
         assert!(rows > 0, "family {family} is empty");
         for row in [0, rows / 2, rows - 1] {
-            let undo = cybermesh_state::fixtures::corrupt(dir.path(), family, row).unwrap();
+            let undo = cybermesh_state::damage::corrupt(dir.path(), family, row).unwrap();
             // Only a rollback reads the index keys that a table file has too.
             let found = detects_corruption(&dir, &blocks, BLOCKS as u64)
                 || (family == "unindexed" && dir.open().roll_back(Height::ZERO).is_err());
@@ -248,14 +248,14 @@ fn truncated_wal_yields_only_complete_blocks() {
 #[test]
 fn missing_family_fails_open() {
     let (dir, _) = closed_store();
-    fixtures::drop_family(&dir.path(), "audit").unwrap();
+    damage::drop_family(&dir.path(), "audit").unwrap();
     assert!(matches!(dir.try_open(), Err(StateError::Disk { .. })));
 }
 
 #[test]
 fn row_above_newest_height_fails_open() {
     let (dir, _) = closed_store();
-    fixtures::forge_above(&dir.path(), Height::new(BLOCKS as u64 + 1)).unwrap();
+    damage::forge_above(&dir.path(), Height::new(BLOCKS as u64 + 1)).unwrap();
     assert!(matches!(dir.try_open(), Err(StateError::Damaged { .. })));
 }
 

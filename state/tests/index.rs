@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_blocks::{BlockShape, TENANT, TestBlock};
 use cybermesh_proto::{Digest, Height, ItemId};
-use cybermesh_state::fixtures::{BlockShape, TENANT, TestBlock};
 use cybermesh_state::{Horizon, ItemPosition, Page, PayloadStore, StateReader, StateStore};
 
 use crate::common::{CASE, TestDir, commit_blocks, commit_edited, commit_one_case, horizon, memory, owner};

@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use cybermesh_blocks::BlockShape;
 use cybermesh_proto::protocol::support_in_this_thread;
-use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{StateError, StateStore};
 
 use crate::common::{TestDir, commit_blocks, memory, owner};
@@ -13,7 +13,7 @@ const SHAPE: BlockShape =
 
 /// Commits a block that runs under one protocol version, and names the version of the next block.
 fn commit_under(store: &mut StateStore, version: u32, next: u32) {
-    let mut block = fixtures::next_block(store.reader(), &owner(), &SHAPE).unwrap();
+    let mut block = cybermesh_blocks::next_block(store.reader(), &owner(), &SHAPE).unwrap();
     block.applied.decision.protocol_version = version;
     block.applied.decision.next_protocol_version = next;
     store.commit(&block.commit()).unwrap();

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::applied::Writes;
-use cybermesh_executor::memory::MemoryStore;
+use cybermesh_blocks::{BlockShape, TENANT, key};
+use cybermesh_executor::context::applied::Writes;
 use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::View;
@@ -13,7 +14,6 @@ use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, Height};
-use cybermesh_state::fixtures::{self, BlockShape, TENANT, key};
 use cybermesh_state::{Commit, StateError, StateStore};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
@@ -59,10 +59,11 @@ fn commit(
     writes.sort();
     let height = store.reader().newest().height.next();
     let update =
-        |state: &dyn TreeView| state.tree().update(&writes, |id| fixtures::salt(height, id)).unwrap();
+        |state: &dyn TreeView| state.tree().update(&writes, |id| cybermesh_blocks::salt(height, id)).unwrap();
     memory.apply(height, &writes, &update(memory)).unwrap();
     let shape = BlockShape { items: 1, ..BlockShape::default() };
-    let block = fixtures::block_with_state(store.reader(), &owner(), &shape, writes.clone(), update(store));
+    let block =
+        cybermesh_blocks::block_with_state(store.reader(), &owner(), &shape, writes.clone(), update(store));
     store.commit(&Commit { certified: Height::new(certified), ..block.commit() }).unwrap();
 }
 
@@ -123,7 +124,7 @@ proptest! {
         let dir = TestDir::new(rows);
         let mut store = dir.open();
         let mut memory = MemoryStore::default();
-        let (writes, tree) = fixtures::genesis_rows(rows).unwrap();
+        let (writes, tree) = cybermesh_blocks::genesis_rows(rows).unwrap();
         memory.apply(Height::ZERO, &writes, &tree).unwrap();
         let mut certified = 0;
         let mut floor = 0;

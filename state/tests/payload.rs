@@ -1,5 +1,6 @@
 //! Tests of the payload store: lookup by ID, dropping by height, and size limits.
 
+use cybermesh_blocks::BlockShape;
 use cybermesh_fixtures::cluster::producer;
 use cybermesh_fixtures::events::{anomaly, bundle};
 use cybermesh_fixtures::rng::Rng;
@@ -9,8 +10,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
-use cybermesh_state::fixtures::{self, BlockShape};
-use cybermesh_state::{InstanceId, Owner, Payload, PayloadStore, StateError, StateStore};
+use cybermesh_state::{InstanceId, Owner, Payload, PayloadStore, StateError, StateStore, damage};
 use tempfile::TempDir;
 
 use crate::common::{self, memory, owner};
@@ -236,9 +236,9 @@ fn foreign_and_missing_stores_give_different_errors() {
 #[test]
 fn single_item_is_read_from_chunked_batch() {
     let (directory, store) = fresh();
-    let (writes, tree) = fixtures::genesis_rows(10).unwrap();
+    let (writes, tree) = cybermesh_blocks::genesis_rows(10).unwrap();
     let at = directory.path().join("state");
-    StateStore::create(&at, &owner(), &memory(), &fixtures::initial_state(&writes, &tree)).unwrap();
+    StateStore::create(&at, &owner(), &memory(), &cybermesh_blocks::initial_state(&writes, &tree)).unwrap();
     let state = StateStore::open(&at, &owner(), &memory()).unwrap();
     let shape = BlockShape {
         seed: 1,
@@ -249,7 +249,7 @@ fn single_item_is_read_from_chunked_batch() {
         subjects: 10,
         delete_one_in: 0,
     };
-    let generated = &fixtures::next_block(state.reader(), &owner(), &shape).unwrap().batches[0];
+    let generated = &cybermesh_blocks::next_block(state.reader(), &owner(), &shape).unwrap().batches[0];
     let (id, batch) = (generated.reference.id, decode_canonical::<Batch>(&generated.bytes).unwrap());
     store.put(&[Payload::Batch(Height::ZERO, id, &generated.bytes)]).unwrap();
     assert_eq!(store.batch(&id).unwrap().as_ref(), Some(&generated.bytes));
@@ -262,7 +262,7 @@ fn single_item_is_read_from_chunked_batch() {
     drop(store);
     let at = directory.path().join("payload");
     for nth in [1, 0] {
-        fixtures::delete_row(&at, "batches", nth).unwrap();
+        damage::delete_row(&at, "batches", nth).unwrap();
         let store = open(&directory);
         assert!(matches!(store.batch(&id), Err(StateError::Damaged { .. })));
         let read = |index| store.item(&id, index);
@@ -284,7 +284,7 @@ fn each_event_is_found_among_bundles_of_all_sizes_and_other_items() {
     let of_size = |count| bundle(&key, &Vec::from_iter((1..=count).map(|seq| anomaly(&key, seq))));
     let contents =
         vec![of_size(3), of_size(1), vec![7; 40], of_size(256), of_size(2), of_size(64), of_size(5)];
-    let batch = fixtures::batch(owner().chain, 1, contents);
+    let batch = cybermesh_blocks::batch(owner().chain, 1, contents);
     let (_directory, store) = fresh();
     store.put(&[Payload::Batch(Height::ZERO, batch.reference.id, &batch.bytes)]).unwrap();
     let places =

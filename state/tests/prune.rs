@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cybermesh_blocks::{BlockShape, TENANT};
 use cybermesh_model::view::View as _;
 use cybermesh_proto::Height;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
-use cybermesh_state::fixtures::{self, BlockShape, TENANT};
 use cybermesh_state::store::Log;
 use cybermesh_state::{Horizon, StateError, StateStore};
 
@@ -105,7 +105,10 @@ fn logs_and_sequence_numbers_continue_after_their_old_rows_are_deleted() {
     commit_blocks(&mut store, &BlockShape::default(), 5);
     let newest = commit_blocks(&mut store, &quiet, 525).pop().unwrap().applied.decision;
     let heads = |store: &StateStore| {
-        fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap().applied.outbound
+        cybermesh_blocks::next_block(store.reader(), &owner(), &BlockShape::default())
+            .unwrap()
+            .applied
+            .outbound
     };
     let before = heads(&store);
     for floor in [256, 257, 520] {
@@ -146,7 +149,7 @@ fn height_pruned_during_read_returns_pruned() {
             while !done.load(Ordering::SeqCst) || read == 0 {
                 subject = (subject + 7) % 40;
                 // The oldest height is pruned next, so reading it provokes the race.
-                let key = fixtures::key(subject);
+                let key = cybermesh_blocks::key(subject);
                 let results = [
                     reader.at(reader.oldest_version()).and_then(|version| version.proof(&key)).map(drop),
                     reader.heads(reader.oldest()).map(drop),

@@ -1,14 +1,14 @@
 //! The store refuses an out-of-order or inconsistent commit, names the mismatch, and stays unchanged.
 
+use cybermesh_blocks::{BlockShape, TestBlock};
 use cybermesh_executor::tree::Tree;
 use cybermesh_proto::{ChainId, Count, DecisionHash, Digest, Height, View};
-use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{Commit, InstanceId, MemoryBudget, Owner, StateError, StateStore};
 
 use crate::common::{TestDir, commit_blocks, memory, owner};
 
 fn next(store: &StateStore) -> TestBlock {
-    fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap()
+    cybermesh_blocks::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap()
 }
 
 /// Commits a corrupted block and returns the name of the failed check. The valid block must still commit
@@ -138,9 +138,10 @@ fn missing_store_is_not_recreated() {
 #[test]
 fn create_over_existing_store_fails() {
     let dir = TestDir::new(10);
-    let (writes, tree) = fixtures::genesis_rows(10).unwrap();
+    let (writes, tree) = cybermesh_blocks::genesis_rows(10).unwrap();
     let memory = MemoryBudget::new(8 << 20, 8 << 20);
-    let again = StateStore::create(&dir.path(), &owner(), &memory, &fixtures::initial_state(&writes, &tree));
+    let again =
+        StateStore::create(&dir.path(), &owner(), &memory, &cybermesh_blocks::initial_state(&writes, &tree));
     assert!(matches!(again, Err(StateError::Disk { .. })));
     dir.open();
 }
@@ -151,10 +152,10 @@ fn interrupted_create_can_be_repeated() {
     let unfinished = dir.directory().join("other.unfinished");
     std::fs::create_dir(&unfinished).unwrap();
     std::fs::write(unfinished.join("CURRENT"), b"half").unwrap();
-    let (writes, tree) = fixtures::genesis_rows(10).unwrap();
+    let (writes, tree) = cybermesh_blocks::genesis_rows(10).unwrap();
     let memory = MemoryBudget::new(8 << 20, 8 << 20);
     let path = dir.directory().join("other");
-    StateStore::create(&path, &owner(), &memory, &fixtures::initial_state(&writes, &tree)).unwrap();
+    StateStore::create(&path, &owner(), &memory, &cybermesh_blocks::initial_state(&writes, &tree)).unwrap();
     assert!(!unfinished.exists());
     StateStore::open(&path, &owner(), &memory).unwrap();
 }
@@ -162,9 +163,9 @@ fn interrupted_create_can_be_repeated() {
 #[test]
 fn initial_state_whose_rows_differ_from_its_tree_is_refused() {
     let dir = TestDir::new(10);
-    let (writes, _) = fixtures::genesis_rows(10).unwrap();
-    let (_, tree) = fixtures::genesis_rows(9).unwrap();
-    let first = fixtures::initial_state(&writes, &tree);
+    let (writes, _) = cybermesh_blocks::genesis_rows(10).unwrap();
+    let (_, tree) = cybermesh_blocks::genesis_rows(9).unwrap();
+    let first = cybermesh_blocks::initial_state(&writes, &tree);
     let created = StateStore::create(&dir.directory().join("other"), &owner(), &memory(), &first);
     assert!(matches!(created, Err(StateError::Mismatch { what: "keys of the tree", .. })));
 }

@@ -1,13 +1,15 @@
 //! After a rollback, a store equals one that never had the undone results.
 
-use cybermesh_executor::applied::Quarantined;
+use cybermesh_blocks::BlockShape;
+use cybermesh_executor::context::applied::Quarantined;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::view::View as _;
 use cybermesh_proto::state_proof::{key_hash, subtree_of};
 use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
-use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::search::{Column, Order, Paging, SLICE_BYTES, events};
-use cybermesh_state::{Commit, Payload, PayloadStore, Rewind, StateError, StateReader, StateStore, Store};
+use cybermesh_state::{
+    Commit, Payload, PayloadStore, Rewind, StateError, StateReader, StateStore, Store, damage,
+};
 
 use crate::common::{TestDir, commit_blocks, horizon, memory, owner};
 use crate::scrub::pass;
@@ -37,7 +39,7 @@ impl Node {
         let mut store = self.dir.open();
         let mut batches = Vec::new();
         for _ in 0..blocks {
-            let mut block = fixtures::next_block(store.reader(), &owner(), shape).unwrap();
+            let mut block = cybermesh_blocks::next_block(store.reader(), &owner(), shape).unwrap();
             let begin = block.header.height;
             block.applied.due = Some(TimeUs::new(begin.get() + shape.seed));
             block.applied.quarantines =
@@ -72,7 +74,7 @@ impl Node {
 fn searchable_rows(reader: &StateReader) -> String {
     let columns = &Vec::from_iter((0..=events::CASE.0).map(Column));
     let paging = Paging { order: Order::OldestFirst, from: None, limit: 1000, budget: SLICE_BYTES, columns };
-    format!("{:?}", reader.find(&fixtures::all_events(reader), &paging).unwrap())
+    format!("{:?}", reader.find(&cybermesh_blocks::all_events(reader), &paging).unwrap())
 }
 
 #[test]
@@ -112,7 +114,7 @@ fn height_without_undo_records_is_refused_and_the_synced_generation_stays() {
     let dir = TestDir::new(5);
     let mut store = dir.open();
     commit_blocks(&mut store, &RIGHT, 9);
-    let block = fixtures::next_block(store.reader(), &owner(), &RIGHT).unwrap();
+    let block = cybermesh_blocks::next_block(store.reader(), &owner(), &RIGHT).unwrap();
     store.commit(&Commit { synced_generation: 7, ..block.commit() }).unwrap();
     store.prune(&horizon(4, 4)).unwrap();
     store.compact().unwrap();
@@ -130,7 +132,7 @@ fn forged_undo_record_is_refused_before_any_change() {
     let dir = TestDir::new(30);
     commit_blocks(&mut dir.open(), &RIGHT, 5);
     // The byte is in the id of the first entry.
-    fixtures::forge(dir.path(), "undo", 2, |record| record[7] ^= 1).unwrap();
+    damage::forge(dir.path(), "undo", 2, |record| record[7] ^= 1).unwrap();
     assert!(matches!(dir.open().roll_back(Height::new(1)), Err(StateError::Mismatch { .. })));
     assert_eq!(dir.open().reader().newest().height, Height::new(5));
 }
@@ -149,7 +151,7 @@ fn rewound_state_has_the_rows_of_each_height_down_to_the_floor() {
     for version in versions[2..].iter().rev() {
         assert_eq!(rewound.undo_block(), Ok(Some(version.height().next())));
         assert_eq!(rewound.tree(), version.tree());
-        for key in (0..RIGHT.subjects).map(fixtures::key) {
+        for key in (0..RIGHT.subjects).map(cybermesh_blocks::key) {
             assert_eq!(rewound.first(&key, &[0xff]), version.first(&key, &[0xff]));
             assert_eq!(rewound.get(&key), version.get(&key));
             let row = rewound.row(subtree_of(&key).unwrap(), key_hash(&key)).ok();

@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use cybermesh_blocks::BlockShape;
 use cybermesh_executor::tree;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::{BlockId, Digest, Epoch, Height};
-use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::scrub::{Damage, Scrub};
-use cybermesh_state::{Payload, PayloadStore, StateError, StateReader, StateStore, Store};
+use cybermesh_state::{Payload, PayloadStore, StateError, StateReader, StateStore, Store, damage};
 
 use crate::common::{TestDir, horizon, memory, owner};
 
@@ -28,7 +28,7 @@ fn commit(state: &mut StateStore, payload: &PayloadStore) {
 }
 
 fn commit_shaped(state: &mut StateStore, payload: &PayloadStore, shape: &BlockShape) {
-    let block = fixtures::next_block(state.reader(), &owner(), shape).unwrap();
+    let block = cybermesh_blocks::next_block(state.reader(), &owner(), shape).unwrap();
     let height = block.header.height;
     let batches = block.batches.iter().map(|batch| Payload::Batch(height, batch.reference.id, &batch.bytes));
     let others = [Payload::Certificate(height, b"certificate"), Payload::EpochChange(Epoch::ZERO, b"change")];
@@ -86,12 +86,12 @@ fn one_pass_names_a_changed_byte_in_every_family() {
     for family in Store::State.families() {
         // Row 1,024 is the first of a second step.
         let nth = if ["rows", "keys"].contains(&family) { 1024 } else { 1 };
-        fixtures::corrupt(state.reader(), family, nth).unwrap();
+        damage::corrupt(state.reader(), family, nth).unwrap();
         families.push((Store::State, family));
     }
     // A store with damaged marks does not open.
     for family in Store::Payload.families().filter(|family| *family != "marks") {
-        fixtures::corrupt(path_of(&dir, Store::Payload), family, 0).unwrap();
+        damage::corrupt(path_of(&dir, Store::Payload), family, 0).unwrap();
         families.push((Store::Payload, family));
     }
     let found = pass(state.reader(), &open_payload(&dir));
@@ -114,7 +114,7 @@ fn changed_row_with_a_valid_checksum_is_found_by_its_hash() {
     ];
     for (store, family, nth, text) in cases {
         let dir = closed_stores(200, 4);
-        fixtures::forge(path_of(&dir, store), family, nth, |value| *value.last_mut().unwrap() ^= 1).unwrap();
+        damage::forge(path_of(&dir, store), family, nth, |value| *value.last_mut().unwrap() ^= 1).unwrap();
         expect_first(&dir, store, text);
     }
 }
@@ -124,16 +124,16 @@ fn scrub_and_start_name_the_subtree_of_a_damaged_missing_or_extra_row() {
     type Fault = fn(&StateReader) -> Result<(), StateError>;
     // The six subtrees have about 1,100 rows each, which is more than one step.
     let cases: [(&str, Fault); 10] = [
-        ("Subjects of acme", |store| fixtures::corrupt(store, "rows", 1500).map(drop)),
-        ("Rules of acme", |store| fixtures::forge(store, "rows", 5000, |row| *row.last_mut().unwrap() ^= 1)),
-        ("Rules of acme", |store| fixtures::forge(store, "rows", 5000, Vec::clear)),
-        ("Subjects of *", |store| fixtures::delete_row(store, "rows", 0)),
-        ("Rules of globex", |store| fixtures::delete_row(store, "rows", 6599)),
-        ("Rules of globex", |store| fixtures::forge_row(store, &fixtures::key(10_000), b"extra")),
-        ("Due of *", |store| fixtures::forge_row(store, &keys::single(Space::Due), b"extra")),
-        ("Subjects of globex", |store| fixtures::corrupt(store, "entries", 2).map(drop)),
-        ("Subjects of globex", |store| fixtures::forge(store, "entries", 2, |entry| entry[0] ^= 1)),
-        ("Rules of *", |store| fixtures::delete_row(store, "entries", 3)),
+        ("Subjects of acme", |store| damage::corrupt(store, "rows", 1500).map(drop)),
+        ("Rules of acme", |store| damage::forge(store, "rows", 5000, |row| *row.last_mut().unwrap() ^= 1)),
+        ("Rules of acme", |store| damage::forge(store, "rows", 5000, Vec::clear)),
+        ("Subjects of *", |store| damage::delete_row(store, "rows", 0)),
+        ("Rules of globex", |store| damage::delete_row(store, "rows", 6599)),
+        ("Rules of globex", |store| damage::forge_row(store, &cybermesh_blocks::key(10_000), b"extra")),
+        ("Due of *", |store| damage::forge_row(store, &keys::single(Space::Due), b"extra")),
+        ("Subjects of globex", |store| damage::corrupt(store, "entries", 2).map(drop)),
+        ("Subjects of globex", |store| damage::forge(store, "entries", 2, |entry| entry[0] ^= 1)),
+        ("Rules of *", |store| damage::delete_row(store, "entries", 3)),
     ];
     for (number, (subtree, fault)) in cases.into_iter().enumerate() {
         let dir = closed_stores(6600, 0);
@@ -155,8 +155,8 @@ fn scrub_and_start_name_the_subtree_of_a_damaged_missing_or_extra_row() {
 fn forged_row_yields_neither_a_proof_nor_a_part() {
     let dir = closed_stores(30, 0);
     let mut state = dir.open();
-    let key = fixtures::key(0);
-    fixtures::forge_row(state.reader(), &key, b"forged").unwrap();
+    let key = cybermesh_blocks::key(0);
+    damage::forge_row(state.reader(), &key, b"forged").unwrap();
     commit_shaped(&mut state, &open_payload(&dir), &BlockShape { rows: 0, ..SHAPE });
     let version = state.reader().current();
     assert!(version.proof(&key).unwrap_err().is_corruption());
@@ -166,14 +166,14 @@ fn forged_row_yields_neither_a_proof_nor_a_part() {
 }
 
 fn all_rules(height: Height) -> PartRequest {
-    PartRequest::all(height, TreeName::new(keys::subtree(Space::Rules, fixtures::TENANT)).unwrap())
+    PartRequest::all(height, TreeName::new(keys::subtree(Space::Rules, cybermesh_blocks::TENANT)).unwrap())
 }
 
 #[test]
 fn changed_hash_in_an_old_tile_of_the_history_is_found() {
     let dir = closed_stores(30, 260);
     // The audit log comes first, with one row for each height and one for each of its four full tiles.
-    fixtures::forge(dir.path(), "tiles", 264 + 100, |hash| hash[0] ^= 1).unwrap();
+    damage::forge(dir.path(), "tiles", 264 + 100, |hash| hash[0] ^= 1).unwrap();
     expect_first(&dir, Store::State, "the tile differs from the next level");
 }
 
@@ -188,7 +188,7 @@ fn lost_row_is_found() {
     ];
     for (store, family, nth, text) in cases {
         let dir = closed_stores(200, 4);
-        fixtures::delete_row(path_of(&dir, store), family, nth).unwrap();
+        damage::delete_row(path_of(&dir, store), family, nth).unwrap();
         expect_first(&dir, store, text);
     }
 }
@@ -211,7 +211,7 @@ fn failure_that_the_second_read_does_not_repeat_is_no_damage() {
         let step = || (!scrub.is_done()).then(|| scrub.step(state.reader(), &payload));
         std::iter::from_fn(step).find_map(Result::transpose)
     };
-    let faults = ["headers", "items"].map(|family| fixtures::corrupt(dir.path(), family, 1).unwrap());
+    let faults = ["headers", "items"].map(|family| damage::corrupt(dir.path(), family, 1).unwrap());
     for fault in faults {
         assert!(next_finding().unwrap().unwrap_err().is_corruption());
         fault.undo(&dir.path()).unwrap();
@@ -224,7 +224,7 @@ fn changed_row_below_the_floor_is_no_damage() {
     let dir = closed_stores(30, 6);
     // The store keeps one header below the floor, so the header of height 1 expires at floor 3.
     for (family, row) in [("headers", 0), ("outbox", 1)] {
-        fixtures::corrupt(dir.path(), family, row).unwrap();
+        damage::corrupt(dir.path(), family, row).unwrap();
     }
     let mut state = dir.open();
     let payload = open_payload(&dir);

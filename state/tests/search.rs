@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::ops::Range;
 
-use cybermesh_executor::applied::SearchKeys;
+use cybermesh_blocks::{BlockShape, TENANT, TestBlock, all_events, find_all};
+use cybermesh_executor::context::applied::SearchKeys;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_proto::access::Label;
-use cybermesh_state::fixtures::{self, BlockShape, TENANT, TestBlock, all_events, find_all};
 use cybermesh_state::scrub::Scrub;
 use cybermesh_state::search::{
     Condition, Count, Counted, Group, GroupBy, Hit, Order, Paging, Place, Query, SLICE_BYTES, events,
 };
-use cybermesh_state::{ItemPosition, PayloadStore, StateReader, StateStore};
+use cybermesh_state::{ItemPosition, PayloadStore, StateReader, StateStore, damage};
 
 use crate::common::{TestDir, commit_blocks, commit_edited, horizon, memory, owner};
 
@@ -362,7 +362,7 @@ fn missing_part_fails_searches_and_the_scrub_but_not_the_merge() {
     commit_blocks(&mut store, &BlockShape { items: 2000, subjects: 2000, ..SHAPE }, 5);
     let reader = store.reader();
     let rows = reader.count_rows("segments").unwrap();
-    fixtures::delete_row(reader, "segments", rows - 1).unwrap();
+    damage::delete_row(reader, "segments", rows - 1).unwrap();
     reader.merge_all_segments(true).unwrap();
     assert_eq!(reader.count_rows("segments").unwrap(), rows - 1);
     let error = find_all(reader, &all_events(reader)).unwrap_err();

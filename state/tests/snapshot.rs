@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use cybermesh_effects::load::{Load, Subjects};
 use cybermesh_effects::{BEGIN_MS, Setup, TestChain};
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::secret::Secret;
+use cybermesh_executor::context::secret::Secret;
 use cybermesh_executor::tree::TreeView;
 use cybermesh_fixtures::fake::{self, AcceptAll};
 use cybermesh_model::rows::{Space, keys, read};

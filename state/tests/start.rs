@@ -1,11 +1,11 @@
 //! Tests of the startup checks. Each case changes one row and gives it a valid checksum.
 
+use cybermesh_blocks::BlockShape;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Count, Digest, Height};
-use cybermesh_state::fixtures::{self, BlockShape};
-use cybermesh_state::{StateError, StateStore};
+use cybermesh_state::{StateError, StateStore, damage};
 
 use crate::common::{TestDir, commit_blocks, memory, owner};
 
@@ -22,7 +22,7 @@ fn filled_store() -> TestDir {
 /// Forges a row and returns the error from opening the store.
 fn open_error(family: &'static str, nth: usize, change: impl FnOnce(&mut Vec<u8>)) -> String {
     let dir = filled_store();
-    fixtures::forge(dir.path(), family, nth, change).unwrap();
+    damage::forge(dir.path(), family, nth, change).unwrap();
     match dir.try_open() {
         Err(StateError::Mismatch { what, .. }) => what.to_owned(),
         Err(other) => other.to_string(),
@@ -99,7 +99,7 @@ fn subtree_lost_with_its_entry_fails_open() {
     // Each of the six subtrees has one row.
     let dir = TestDir::new(6);
     for family in ["rows", "entries"] {
-        fixtures::delete_row(dir.path(), family, 0).unwrap();
+        damage::delete_row(dir.path(), family, 0).unwrap();
     }
     assert!(matches!(dir.try_open(), Err(StateError::Mismatch { what: "root of the rows", .. })));
 }
@@ -114,15 +114,15 @@ fn head_that_follows_forged_rows_fails_open() {
     let foreign = other.open().reader().decision(Height::new(BLOCKS as u64)).unwrap().unwrap();
     assert_ne!(foreign.state_root, root);
     let hash = foreign.hash();
-    fixtures::forge(dir.path(), "decisions", BLOCKS - 1, decision(|own| *own = foreign)).unwrap();
-    fixtures::forge(dir.path(), "marks", HEAD, |row| row[8..40].copy_from_slice(hash.0.as_bytes())).unwrap();
+    damage::forge(dir.path(), "decisions", BLOCKS - 1, decision(|own| *own = foreign)).unwrap();
+    damage::forge(dir.path(), "marks", HEAD, |row| row[8..40].copy_from_slice(hash.0.as_bytes())).unwrap();
     assert!(matches!(dir.try_open(), Err(StateError::Mismatch { what: "state of the newest decision", .. })));
 }
 
 #[test]
 fn forged_genesis_hash_fails_open() {
     let dir = TestDir::new(20);
-    fixtures::forge(dir.path(), "marks", HEAD, |row| row[8] ^= 1).unwrap();
+    damage::forge(dir.path(), "marks", HEAD, |row| row[8] ^= 1).unwrap();
     let found = dir.try_open().err().unwrap();
     assert!(matches!(found, StateError::Mismatch { what: "decision of the first height", .. }));
 }

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_blocks::{BlockShape, TestBlock};
 use cybermesh_model::view::View as _;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::{Code, Height, ItemId};
-use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::store::Log;
-use cybermesh_state::{Commit, ItemPosition, StateError, StateReader};
+use cybermesh_state::{Commit, ItemPosition, StateError, StateReader, damage};
 
 use crate::common::{TestDir, commit_blocks, owner};
 
@@ -27,7 +27,7 @@ fn filled_store() -> (TestDir, cybermesh_state::StateStore, Vec<TestBlock>) {
 
 /// Computes the expected rows at each height from the blocks' writes.
 fn model(blocks: &[TestBlock]) -> Vec<BTreeMap<Vec<u8>, Vec<u8>>> {
-    let (writes, _) = fixtures::genesis_rows(100).unwrap();
+    let (writes, _) = cybermesh_blocks::genesis_rows(100).unwrap();
     let mut rows: BTreeMap<_, _> = writes.into_iter().map(|(key, value)| (key, value.unwrap())).collect();
     let mut heights = vec![rows.clone()];
     for block in blocks {
@@ -54,7 +54,7 @@ fn cached_rows_follow_creations_changes_and_deletions() {
         let dir = TestDir::new(100);
         let memory = cybermesh_state::MemoryBudget::new(cache_bytes, 8 << 20);
         let mut store = cybermesh_state::StateStore::open(&dir.path(), &owner(), &memory).unwrap();
-        let mut keys: Vec<_> = (0..200).map(fixtures::key).collect();
+        let mut keys: Vec<_> = (0..200).map(cybermesh_blocks::key).collect();
         for _ in 0..BLOCKS {
             commit_blocks(&mut store, &BlockShape::default(), 1);
             keys.reverse();
@@ -69,7 +69,7 @@ fn cached_rows_follow_creations_changes_and_deletions() {
 fn rows_of_every_height_are_read_and_proven() {
     let (_dir, store, blocks) = filled_store();
     let heights = model(&blocks);
-    let keys: Vec<_> = (0..200).map(fixtures::key).collect();
+    let keys: Vec<_> = (0..200).map(cybermesh_blocks::key).collect();
     assert!(blocks.iter().flat_map(|block| &block.applied.writes).any(|(_, value)| value.is_none()));
     for (height, rows) in (0..).map(Height::new).zip(&heights) {
         let at = store.reader().at(height).unwrap();
@@ -81,8 +81,8 @@ fn rows_of_every_height_are_read_and_proven() {
                 root(store.reader(), &proof, height);
             }
         }
-        let first = at.first(&fixtures::key(48), &fixtures::key(102)).unwrap();
-        let expected = rows.range(fixtures::key(48)..fixtures::key(102)).next();
+        let first = at.first(&cybermesh_blocks::key(48), &cybermesh_blocks::key(102)).unwrap();
+        let expected = rows.range(cybermesh_blocks::key(48)..cybermesh_blocks::key(102)).next();
         assert_eq!(first, expected.map(|(key, value)| (key.clone(), value.clone())));
     }
     let newest = heights.last().unwrap();
@@ -156,7 +156,7 @@ fn duplicate_item_is_listed_after_original() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
     let first = commit_blocks(&mut store, &BlockShape::default(), 1).remove(0).applied.items[4].id;
-    let mut again = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
+    let mut again = cybermesh_blocks::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
     again.applied.items[2].id = first;
     store.commit(&again.commit()).unwrap();
     let positions = store.reader().positions_of(&first).unwrap();
@@ -172,7 +172,7 @@ fn final_outcome_is_listed_before_earlier_attempts() {
     let shape = BlockShape { items: 1, rows: 1, ..BlockShape::default() };
     let id = ItemId(cybermesh_proto::Digest::new([7; 32]));
     let mut again = |outcome: Code| {
-        let mut generated = fixtures::next_block(store.reader(), &owner(), &shape).unwrap();
+        let mut generated = cybermesh_blocks::next_block(store.reader(), &owner(), &shape).unwrap();
         (generated.applied.items[0].id, generated.applied.items[0].outcome) = (id, outcome.number());
         store.commit(&generated.commit()).unwrap();
         // The attempts lie in several table files and in memory.
@@ -200,7 +200,7 @@ fn applied_redrive_is_listed_before_rejection() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
     let rejected = commit_blocks(&mut store, &BlockShape::default(), 1).remove(0).applied.items[4].id;
-    let mut later = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
+    let mut later = cybermesh_blocks::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
     let redrive = &mut later.applied.items[2];
     redrive.search_keys.as_mut().unwrap().redriven = Some(rejected);
     let own = redrive.id;
@@ -241,7 +241,7 @@ fn forged_outcome_yields_no_receipt() {
     // The last byte of the row is the outcome of the last run. The checksum is valid, so only the root check
     // detects the change.
     let change = |row: &mut Vec<u8>| *row.last_mut().unwrap() = 2;
-    fixtures::forge(dir.path(), "items", 11, change).unwrap();
+    damage::forge(dir.path(), "items", 11, change).unwrap();
     let store = dir.open();
     let block = &blocks[11];
     let load = |wanted: &cybermesh_proto::consensus::BatchRef| {
@@ -262,7 +262,7 @@ fn outbound_leaves_are_rebuilt_in_order_and_proven() {
         assert_eq!(found.len(), block.applied.outbound.len());
         for (leaf, row) in found.iter().zip(&block.applied.outbound) {
             assert_eq!((leaf.height, &leaf.row), (decision.height, row));
-            let bytes = fixtures::leaf_bytes(leaf);
+            let bytes = cybermesh_blocks::leaf_bytes(leaf);
             let path = reader.outbox_path(leaf.height, leaf.position).unwrap().unwrap();
             let (hash, position) = (leaf_hash(&bytes), u64::from(leaf.position));
             verify_inclusion(&hash, position, decision.outbox.count.get(), &path, &decision.outbox.root)
@@ -275,7 +275,7 @@ fn outbound_leaves_are_rebuilt_in_order_and_proven() {
 fn node_metadata_survives_restart() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
-    let generated = fixtures::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
+    let generated = cybermesh_blocks::next_block(store.reader(), &owner(), &BlockShape::default()).unwrap();
     let commit = Commit { synced_generation: 12, ..generated.commit() };
     store.commit(&commit).unwrap();
     drop(store);

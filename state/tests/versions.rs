@@ -1,11 +1,11 @@
 //! The store keeps the versions from the certified height on and those of the last seconds, and a reader keeps its own.
 
+use cybermesh_blocks::BlockShape;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::view::View as _;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_state::fixtures::{self, BlockShape};
-use cybermesh_state::{Commit, StateError, StateStore, Version};
+use cybermesh_state::{Commit, StateError, StateStore, Version, damage};
 use cybermesh_verify::check_state;
 
 use crate::common::{TestDir, commit_blocks, horizon, owner};
@@ -17,13 +17,13 @@ const SHAPE: BlockShape =
 /// Commits blocks while the certificates stay at one height.
 fn commit_uncertified(store: &mut StateStore, certified: u64, blocks: usize) {
     for _ in 0..blocks {
-        let block = fixtures::next_block(store.reader(), &owner(), &SHAPE).unwrap();
+        let block = cybermesh_blocks::next_block(store.reader(), &owner(), &SHAPE).unwrap();
         store.commit(&Commit { certified: Height::new(certified), ..block.commit() }).unwrap();
     }
 }
 
 fn expect_proven(version: &Version, decision: &Decision) {
-    for key in (0..SHAPE.subjects).map(fixtures::key) {
+    for key in (0..SHAPE.subjects).map(cybermesh_blocks::key) {
         let proof = version.proof(&key).unwrap().unwrap();
         check_state(&proof, decision).unwrap();
         assert_eq!(proof.value.map(|value| value.as_slice().to_vec()), version.get(&key).unwrap());
@@ -142,7 +142,7 @@ fn forged_undo_record_restores_no_version() {
     for forgery in forgeries {
         let dir = TestDir::new(30);
         commit_blocks(&mut dir.open(), &SHAPE, 5);
-        fixtures::forge(dir.path(), "undo", 2, forgery).unwrap();
+        damage::forge(dir.path(), "undo", 2, forgery).unwrap();
         let mut store = dir.open();
         let refused = store.restore_from(Height::new(1));
         assert!(
@@ -159,6 +159,6 @@ fn unknown_tenant_and_invalid_key_have_no_proof() {
     let version = dir.open().reader().current();
     assert_eq!(version.proof(&keys::subtree(Space::Rules, "initech")), Ok(None));
     assert_eq!(version.proof(b"no scope"), Ok(None));
-    let empty = version.proof(&keys::subtree(Space::Streams, fixtures::TENANT)).unwrap().unwrap();
+    let empty = version.proof(&keys::subtree(Space::Streams, cybermesh_blocks::TENANT)).unwrap().unwrap();
     assert_eq!((empty.value, empty.subtree.entry), (None, None));
 }

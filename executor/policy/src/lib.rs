@@ -8,9 +8,9 @@
 //! # Ok::<(), cybermesh_policy::FileError>(())
 //! ```
 
-mod compile;
+pub mod compile;
 mod file;
-mod print;
+pub mod print;
 pub mod rehearsal;
 mod trial;
 mod units;

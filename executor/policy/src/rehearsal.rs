@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::replay::Replay;
+use cybermesh_executor::events::replay::Replay;
 use cybermesh_model::chain::Chain;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Action, Policy};

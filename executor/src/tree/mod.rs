@@ -5,7 +5,8 @@
 //! dropping its tree, and a reader holds a tree without a lock. The tree contains no row, but knows which rows exist
 //! and which scores are oldest. Nothing of it survives a crash: [`Builder`] rebuilds it from the rows and the salts.
 
-mod prove;
+pub mod memory;
+pub mod prove;
 mod trie;
 
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_executor::tree::{self, Tree, TreeView as _};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::score::SubjectRow;

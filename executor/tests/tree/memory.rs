@@ -1,7 +1,7 @@
 //! Tests the in-memory store and the versions of the tree.
 
-use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::TreeView;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::view::{View as _, ViewError};
 use cybermesh_proto::Digest;

@@ -1,6 +1,6 @@
 //! Tests range proofs, individually and as a cover of the whole state.
 
-use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_executor::tree::{TreeView as _, part};
 use cybermesh_proto::limits::STATE_RANGE_SHAPE_MAX;
 use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart, TreeName};

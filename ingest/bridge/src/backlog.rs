@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use cybermesh_ingest::kafka::TopicPartition;
+use cybermesh_kafka::TopicPartition;
 
 /// A partition pauses at 8 MiB of open records, and resumes at half of that.
 const PARTITION_BYTES_MAX: usize = 8 * 1024 * 1024;

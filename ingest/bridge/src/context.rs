@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cybermesh_client::Nodes;
-use cybermesh_ingest::kafka::{Connection, KafkaError};
+use cybermesh_kafka::{Connection, KafkaError};
 use cybermesh_service::Failure;
 use tokio::sync::mpsc;
 

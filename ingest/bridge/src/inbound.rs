@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::{Backoff, Delivery, Number, PATIENCE};
-use cybermesh_ingest::kafka::{Connection, KafkaError, Reader, Sender, TopicPartition};
-use cybermesh_ingest::source::{Record, dead_letter, decode_bundle, shortened};
+use cybermesh_kafka::source::{Record, dead_letter, decode_bundle, shortened};
+use cybermesh_kafka::{Connection, KafkaError, Reader, Sender, TopicPartition};
 use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::event_type::is_unnumbered;

@@ -23,7 +23,7 @@ mod inbound;
 mod member;
 mod metrics;
 mod outbound;
-mod serve;
+pub mod serve;
 mod topics;
 
 pub use context::Settings;

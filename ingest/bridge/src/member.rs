@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::{Committed, Group, KafkaError, Polled, Rebalance, TopicPartition};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Committed, Group, KafkaError, Polled, Rebalance, TopicPartition};
 use cybermesh_service::Failure;
 use tokio::sync::{mpsc, watch};
 

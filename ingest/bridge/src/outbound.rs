@@ -9,7 +9,7 @@ use std::time::Duration;
 use cybermesh_client::{Backoff, Cluster, Detail, HeightSource, Source as _, SourceError};
 use cybermesh_forward::sinks::control::{COMMITS, CONTROL, ControlSink, position_in};
 use cybermesh_forward::{Begin, Position, ReadAhead, SinkFiles, SinkMetrics, Task, TaskOptions, Timing};
-use cybermesh_ingest::kafka::{Committed, TopicPartition};
+use cybermesh_kafka::{Committed, TopicPartition};
 use cybermesh_service::time::now_ms;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::{Backoff, Client, ClientError, Cluster, Nodes};
-use cybermesh_ingest::kafka::TopicSpec;
+use cybermesh_kafka::TopicSpec;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_service::metrics::start_alone;
 use cybermesh_service::process::{VERSION, shutdown_signal};

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_forward::sinks::control::EPOCHS;
-use cybermesh_ingest::kafka::{
-    Connection, KafkaError, TopicSpec, is_embedded, missing_topics, review_topics,
-};
+use cybermesh_kafka::{Connection, KafkaError, TopicSpec, is_embedded, missing_topics, review_topics};
 use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_service::process::blocking;

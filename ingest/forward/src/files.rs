@@ -14,7 +14,7 @@ use std::io::{self};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use cybermesh_ingest::dead_file::DeadFile;
+use cybermesh_service::dead_file::DeadFile;
 
 /// The files of one sink.
 #[derive(Clone, Debug)]

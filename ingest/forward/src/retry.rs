@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use cybermesh_client::{Source, SourceError};
-use cybermesh_ingest::dead_file::{DeadFile, DeadLetter};
+use cybermesh_service::dead_file::{DeadFile, DeadLetter};
 use cybermesh_service::{Exit, Failure};
 
 use crate::clock::{Timing, pause};

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use cybermesh_executor::outbound;
+use cybermesh_executor::context::outbound;
 use cybermesh_mapping::{Expression, Template, Transforms};
 use cybermesh_model::chain::Topic;
 use cybermesh_proto::event_type::is_type_pattern;

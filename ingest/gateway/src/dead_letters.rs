@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_ingest::dead_file::{DEAD_BYTES_MAX, DeadFile, DeadLetter, Input, Stage};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
 use cybermesh_proto::Refusal;
 use cybermesh_proto::hash::sha256;
+use cybermesh_service::dead_file::{DEAD_BYTES_MAX, DeadFile, DeadLetter, Input, Stage};
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, files};
 

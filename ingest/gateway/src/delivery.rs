@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use cybermesh_client::submitter::Fate;
 use cybermesh_client::{Pipeline, unused_seq};
-use cybermesh_ingest::dead_file::Stage;
 use cybermesh_service::Failure;
+use cybermesh_service::dead_file::Stage;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::now_ms;
 use futures::future::LocalBoxFuture;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
 use cybermesh_keys::PersonSecret;
 use cybermesh_mapping::{MappingError, Scope, Transforms, Versioned};
 use cybermesh_model::subject::Subject;

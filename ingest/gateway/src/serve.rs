@@ -4,7 +4,7 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::time::Duration;
 
-use cybermesh_ingest::kafka::Connection;
+use cybermesh_kafka::Connection;
 use cybermesh_service::metrics::{readiness, start_alone};
 use cybermesh_service::process::{VERSION, runtime, shutdown_signal};
 use cybermesh_service::{Failure, traces};
@@ -17,10 +17,11 @@ use tokio::time::{interval, timeout};
 use crate::chain::Nodes;
 use crate::dead_letters::DeadLetters;
 use crate::delivery::Delivery;
-use crate::kafka_source::{GatewayError, Member};
 use crate::keys::{Keys, Start};
 use crate::reporter::{Reporter, update_metrics};
-use crate::{Settings, Source, dead_retry, direct};
+use crate::sources::direct;
+use crate::sources::kafka::{GatewayError, Member};
+use crate::{Settings, Source, dead_retry};
 
 /// Delay between a failure and the next session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

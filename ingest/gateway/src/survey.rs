@@ -8,7 +8,7 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::path::PathBuf;
 
 use cybermesh_client::UnsignedEvent;
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -18,8 +18,8 @@ use serde_json::Value;
 
 use crate::cursor::Position;
 use crate::document::RECORD_BYTES_MAX;
-use crate::log_source::Line;
 use crate::mapping::{Mapped, Mapping, cleaned};
+use crate::sources::log::Line;
 
 /// A log that is one JSON value has at most 16 MiB, because its parsed form is about ten times larger.
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use cybermesh_client::submitter::Fate;
 use cybermesh_client::{UnsignedEvent, WINDOW_EVENTS_MAX};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
 use cybermesh_proto::Refusal;
 
 use crate::chain::Conditions;

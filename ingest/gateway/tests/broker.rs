@@ -1,6 +1,6 @@
 //! Tests a group of gateways against a real broker: `make test ONLY=broker::`.
 
-#[path = "../../tests/common/transaction.rs"]
+#[path = "../../kafka/tests/common/transaction.rs"]
 mod transaction;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use cybermesh_client::UnsignedEvent;
 use cybermesh_client::submitter::Fate;
 use cybermesh_gateway::{Chain, Conditions, DeadLetters, Delivery, Member, Settings, Source, StartAt};
-use cybermesh_ingest::dead_file::DeadFile;
-use cybermesh_ingest::kafka::{Connection, Reader, Sender, TopicSpec, ensure_topics};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Reader, Sender, TopicSpec, ensure_topics};
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
 use cybermesh_service::Failure;
+use cybermesh_service::dead_file::DeadFile;
 use cybermesh_support::until;
 use futures::future::{BoxFuture, LocalBoxFuture};
 use rdkafka::admin::{AdminClient, AdminOptions};

@@ -2,7 +2,7 @@
 
 use cybermesh_client::UnsignedEvent;
 use cybermesh_gateway::{BatchKeys, Filter, Mapped, Mapping, Settings};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;

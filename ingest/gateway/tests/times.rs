@@ -1,6 +1,6 @@
 //! Tests the formats of `created_at`.
 
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@
 //! **Limit.** The heights after the last round can still be rewritten.
 
 mod folder;
-mod follow;
+pub mod follow;
 mod history;
 mod log;
 mod node;

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::{Execution, Input, Quarantine};
-use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_model::rows::{Space, keys};

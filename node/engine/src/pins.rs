@@ -68,7 +68,7 @@ impl Pins {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_state::fixtures::{BlockShape, next_block};
+    use cybermesh_blocks::{BlockShape, next_block};
 
     use super::*;
     use crate::test_node::TestNode;

@@ -11,7 +11,8 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::agent::{self, Moment};
+use cybermesh_executor::registry::agent;
+use cybermesh_executor::registry::agent::Moment;
 use cybermesh_keys::Fast;
 use cybermesh_mempool::CheckedItem;
 use cybermesh_model::parameters::Parameters;
@@ -195,6 +196,7 @@ fn repeated_outcome(
 #[cfg(test)]
 mod tests {
 
+    use cybermesh_blocks::{BlockShape, TestBlock, block_with_state};
     use cybermesh_executor::tree::TreeView as _;
     use cybermesh_fixtures::events::{anomaly, bundle, signed, signed_redrive};
     use cybermesh_keys::Signer as _;
@@ -203,7 +205,6 @@ mod tests {
     use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
     use cybermesh_proto::message::pb::event::v1::Event;
     use cybermesh_proto::wire::encode_canonical;
-    use cybermesh_state::fixtures::{BlockShape, TestBlock, block_with_state};
 
     use super::*;
     use crate::registry::StateRegistry;

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::events;
 use cybermesh_fixtures::keys::NamedSigner;

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use cybermesh_executor::applied::{DecidedItem, OutboundBody, OutboundRow};
 use cybermesh_executor::block::DecodedBatch;
+use cybermesh_executor::context::applied::{DecidedItem, OutboundBody, OutboundRow};
 use cybermesh_proto::consensus::Batch;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::{Code, Height, TimeUs, ValidatorIndex};

@@ -8,9 +8,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::rc::Rc;
 
-use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_fixtures::chain::Chain;
 use cybermesh_fixtures::cluster::{genesis, members};
 use cybermesh_join::{Config, Effect, Input, Join};

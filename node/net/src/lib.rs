@@ -71,8 +71,8 @@ mod peer;
 mod score;
 mod send_queue;
 mod settings;
-mod start;
-mod swarm_task;
+pub mod start;
+pub mod swarm_task;
 
 pub use allowed_ips::AllowedIps;
 pub use announcement::is_announceable;

@@ -28,6 +28,9 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use cybermesh_engine::{NodeState, Status};
+use cybermesh_node_api::audit::Recorder;
+use cybermesh_node_api::health::monitor::Monitor;
+use cybermesh_node_api::{AddressFilter, PeerList, peer_reply};
 use cybermesh_proto::Code;
 use cybermesh_service::host::check_host;
 use cybermesh_service::problem::Problem;
@@ -37,10 +40,6 @@ use prometheus::proto::MetricFamily;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-
-use crate::api::{AddressFilter, PeerList, peer_reply};
-use crate::audit::Recorder;
-use crate::health::Monitor;
 
 /// The sources of the answers to `/readyz` and `/v1/health`.
 #[derive(Clone)]

@@ -13,17 +13,10 @@
 //! | `reports` | a validator's reports to the chain |
 //! | [`snapshot`] | snapshot files |
 
-pub mod access;
 pub mod admin;
-pub mod api;
-pub mod audit;
-mod chain;
 pub mod config;
-pub mod console;
 pub mod health;
 pub mod home;
-mod program;
-mod reports;
 pub mod run;
 pub mod snapshot;
 mod telemetry;

@@ -1,26 +1,233 @@
-//! The load generator behind `cybermesh bench`.
-//!
-//! **Open loop**: each event has a scheduled time that does not depend on earlier events. Latency counts from
-//! that time, not from the actual send, so a stalled cluster and the wait for a bundle show in every delayed event.
-//!
-//! **Guarantees**: bundles are signed before the clock starts. Every event is counted as applied, ended with
-//! another code, refused or without outcome. CPU time is reported separately for nodes, their threads and
-//! this process. Each round is compared with the cost of signature verification alone.
-//!
-//! **Limits**: the benchmark trusts a node's report that an event is applied or certified, and verifies no
-//! receipts or records.
+//! `cybermesh bench`: measures the throughput and latency of a running cluster.
 
-mod broker;
-mod connection;
-mod cpu;
-mod rounds;
-mod schedule;
-mod stats;
-mod workload;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-pub use cpu::processor_us;
-pub(crate) use cpu::{CpuMeter, CpuTime, Process};
-pub(crate) use rounds::{Round, highest, round};
-pub(crate) use schedule::Load;
-pub(crate) use stats::Stats;
-pub(crate) use workload::Subjects;
+use clap::Args;
+use cybermesh_client::{Client, Cluster, Endpoint};
+use cybermesh_local::bench::{Load, Process, Round, Subjects, highest, round};
+use cybermesh_local::produce::{BENCH_STREAM, Producer, SignatureMode};
+use cybermesh_service::process::block_on;
+use cybermesh_service::{Exit, Failure};
+use cybermesh_terminal::Answer;
+use hdrhistogram::Histogram;
+
+use crate::shared::nodes::{BrokerArgs, NodeArgs};
+use crate::shared::passphrase::PassphraseFile;
+use crate::shared::rows::registered;
+
+/// The result mentions a wait for a full bundle from 250 ms on, a quarter of the latency that counts as sustained.
+const FILL_NOTED_MS: u64 = 250;
+
+#[derive(Args)]
+pub(crate) struct Bench {
+    /// Key files of registered producers, or folders with such files. The default is the cluster's folder
+    /// `producers`.
+    #[arg(long, num_args = 1..)]
+    keys: Vec<PathBuf>,
+    /// Events per second. With --highest, the search starts at this rate.
+    #[arg(long, default_value_t = 1000)]
+    rate: u64,
+    /// Duration of a round, in seconds.
+    #[arg(long, default_value_t = 10)]
+    seconds: u64,
+    /// Bytes of payload in each event.
+    #[arg(long, default_value_t = 512)]
+    payload: usize,
+    /// Subjects of the events: `new` for each event, or `uniform:N` or `zipf:N` among the first N of them.
+    #[arg(long, default_value = "new")]
+    subjects: Subjects,
+    /// Events in each bundle, as far as they fit 128 KiB. By default, a producer bundles its events as they come: it
+    /// gathers for at most 5 ms, and a critical event closes the bundle.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=256))]
+    bundle: Option<u64>,
+    /// Maximum number of producers that send events.
+    #[arg(long, default_value_t = 100)]
+    producers: usize,
+    /// Signature algorithms for the events.
+    #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
+    signatures: SignatureMode,
+    /// Search for the highest rate that the cluster sustains.
+    #[arg(long)]
+    highest: bool,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+    #[command(flatten)]
+    nodes: NodeArgs,
+    #[command(flatten)]
+    brokers: BrokerArgs,
+}
+
+pub(crate) fn run(bench: &Bench) -> Result<Answer, Failure> {
+    let cluster = bench.nodes.find()?;
+    let broker = if bench.brokers.are_named() { Some(bench.brokers.find(&cluster)?) } else { None };
+    let load = Load {
+        rate: bench.rate.max(1),
+        seconds: bench.seconds.max(1),
+        payload: bench.payload,
+        subjects: bench.subjects,
+        bundle: bench.bundle,
+        signature_mode: bench.signatures,
+    };
+    let process =
+        |node: &Endpoint| Process { name: node.name.clone(), pid: node.pid, admin: node.admin.clone() };
+    let nodes: Vec<_> = cluster.nodes.iter().map(process).collect();
+    block_on(async {
+        let mut clients = connect(&cluster).await?;
+        let mut producers = open_producers(bench, &cluster, &mut clients).await?;
+        let rounds = if bench.highest {
+            highest(&mut clients, broker.as_ref(), &mut producers, load, &nodes).await?
+        } else {
+            vec![round(&mut clients, broker.as_ref(), &mut producers, load, &nodes).await?]
+        };
+        let answer = answer(&rounds, bench.highest);
+        let gathered = load.bundle.unwrap_or(1).saturating_sub(1).saturating_mul(producers.len() as u64);
+        Ok(match gathered.saturating_mul(1000) / load.rate {
+            fill_ms @ FILL_NOTED_MS.. => answer.field(
+                "note",
+                format!(
+                    "at {} events/s, the latency includes up to {fill_ms} ms in which a bundle fills",
+                    load.rate
+                ),
+            ),
+            _ => answer,
+        })
+    })
+}
+
+async fn connect(cluster: &Cluster) -> Result<Vec<Client>, Failure> {
+    let mut clients = Vec::new();
+    for node in &cluster.nodes {
+        clients.push(Client::connect(&cluster.channels, node, cluster.chain).await?);
+    }
+    Ok(clients)
+}
+
+/// Opens the key files, and reads the tenant and next sequence number of each key from the chain.
+async fn open_producers(
+    bench: &Bench,
+    cluster: &Cluster,
+    clients: &mut [Client],
+) -> Result<Vec<Producer>, Failure> {
+    let Some(client) = clients.first_mut() else { return Ok(Vec::new()) };
+    let paths =
+        if bench.keys.is_empty() { vec![cluster.folder.join("producers")] } else { bench.keys.clone() };
+    let mut producers = Vec::new();
+    for file in files(&paths)?.into_iter().take(bench.producers.max(1)) {
+        let keys = if bench.keys.is_empty() {
+            bench.passphrase.or_of_cluster(&cluster.folder).open(&file)?
+        } else {
+            bench.passphrase.open(&file)?
+        };
+        let producer = registered(client, keys, &file, BENCH_STREAM).await?;
+        producers.push(Producer { signature_mode: bench.signatures, ..producer });
+    }
+    if producers.is_empty() {
+        return Err(Failure::usage("no key files found", "pass the key files or their folder with --keys"));
+    }
+    Ok(producers)
+}
+
+/// Expands each folder in `paths` to its `.key` files, sorted by name.
+fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
+    let mut files = Vec::new();
+    for path in paths {
+        if !path.is_dir() {
+            files.push(path.clone());
+            continue;
+        }
+        let entries = std::fs::read_dir(path).map_err(|error| Failure::file(path, &error))?;
+        let mut found: Vec<_> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
+        found.retain(|file| file.extension().is_some_and(|extension| extension == "key"));
+        found.sort();
+        files.extend(found);
+    }
+    Ok(files)
+}
+
+fn answer(rounds: &[Round], searched: bool) -> Answer {
+    let best = rounds.iter().filter(|round| round.is_sustained()).max_by_key(|round| round.load.rate);
+    let headline = match (best, searched) {
+        (Some(best), true) => format!("highest sustained rate: {} events/s", best.load.rate),
+        (Some(best), false) => format!("{} events/s sustained for {} s", best.load.rate, best.load.seconds),
+        (None, _) => "the cluster did not keep up".into(),
+    };
+    let columns = [
+        "events/s",
+        "sent",
+        "applied",
+        "not applied",
+        "no outcome",
+        "decided p50 ms",
+        "decided p99",
+        "decided p99.9",
+        "certified p50 ms",
+        "certified p99",
+        "certified p99.9",
+        "µs/event and node",
+        "own µs/event",
+        "of ceiling",
+    ];
+    let mut answer = Answer::new(headline);
+    if !searched {
+        answer = answer.field("next", "`cybermesh bench --highest` finds the highest rate");
+    }
+    let answer = match best.or(rounds.last()) {
+        Some(round) => costs(answer, round),
+        None => answer,
+    };
+    let answer = answer.table("rounds", &columns, rounds.iter().map(line).collect());
+    let mut others = Vec::new();
+    for round in rounds {
+        let codes = round.stats.by_code.iter().filter(|(code, _)| **code != "event.applied");
+        others.extend(
+            codes.map(|(code, count)| vec![round.load.rate.to_string(), (*code).into(), count.to_string()]),
+        );
+    }
+    let answer = answer.table("other outcomes", &["events/s", "code", "events"], others);
+    if best.is_some() { answer } else { answer.with_exit(Exit::Unhealthy) }
+}
+
+/// Adds the CPU time of a round by process and thread, and the cost of signature verification alone.
+fn costs(answer: Answer, round: &Round) -> Answer {
+    let events = round.stats.applied().max(1);
+    let Round { nodes, own_us, signature_ns, .. } = round;
+    let us = format!("{}.{} µs per event and node", signature_ns / 1000, signature_ns % 1000 / 100);
+    let ceiling = round.ceiling();
+    let text = ceiling.map_or_else(|| "unknown".into(), |rate| format!("{rate} events/s: {us}"));
+    let line = |(name, us): (&str, u64)| vec![name.to_owned(), (us / events).to_string()];
+    let processes = nodes.iter().map(|(name, used)| (name.as_str(), used.us));
+    let processes = processes.chain([("this program", *own_us)]).map(line).collect();
+    let mut threads = BTreeMap::<&str, u64>::new();
+    for (name, us) in nodes.iter().flat_map(|(_, used)| &used.threads) {
+        *threads.entry(name).or_default() += us / nodes.len() as u64;
+    }
+    answer
+        .field_as("ceiling by signatures alone", text, ceiling)
+        .table("processes", &["process", "µs/event"], processes)
+        .table("threads", &["thread", "µs/event and node"], threads.into_iter().map(line).collect())
+}
+
+fn line(round: &Round) -> Vec<String> {
+    let stats = &round.stats;
+    let sent = stats.sent;
+    let applied = stats.applied();
+    let answered = stats.answered();
+    let per_event = |us: u64| format!("{}", us / applied.max(1));
+    let nodes = match round.nodes.len() as u64 {
+        0 => "unknown".into(),
+        nodes => per_event(round.nodes.iter().map(|(_, used)| used.us).sum::<u64>() / nodes),
+    };
+    let part = round.ceiling().filter(|_| round.is_sustained());
+    let part = part.and_then(|ceiling| (round.load.rate * 100).checked_div(ceiling));
+    let part = part.map_or_else(|| "–".into(), |part| format!("{part} %"));
+    let counts = [round.load.rate, sent, applied, answered - applied, sent.saturating_sub(answered)];
+    let times = [&stats.decided, &stats.certified].into_iter().flat_map(quantiles);
+    let costs = [nodes, per_event(round.own_us), part];
+    counts.iter().map(ToString::to_string).chain(times).chain(costs).collect()
+}
+
+fn quantiles(histogram: &Histogram<u64>) -> Vec<String> {
+    let ms = |us: u64| format!("{}.{:02}", us / 1000, us % 1000 / 10);
+    [0.5, 0.99, 0.999].map(|quantile| ms(histogram.value_at_quantile(quantile))).to_vec()
+}

@@ -7,9 +7,9 @@ use cybermesh_effects::system_items::revoke;
 use cybermesh_fixtures::agents::remove_agent;
 use cybermesh_fixtures::cluster::members;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_node_api::access::{AccessSettings, NodeName};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::state_proof::key_hash;
-use cybermesh_server::access::{AccessSettings, NodeName};
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
 

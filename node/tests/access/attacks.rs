@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_effects::policies::compiled;
 use cybermesh_effects::{items, system_items};
-use cybermesh_executor::applied::OutboundBody;
+use cybermesh_executor::context::applied::OutboundBody;
+use cybermesh_executor::context::outbound;
+use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView as _;
-use cybermesh_executor::{outbound, tree};
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
 use cybermesh_model::rows::{Mode, RuleAction, Space, keys};
 use cybermesh_model::subject::Subject;

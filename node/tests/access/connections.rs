@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
-use cybermesh_server::access::AccessSettings;
-use cybermesh_server::api::Shared;
-use cybermesh_server::audit::Recorder;
+use cybermesh_node_api::Shared;
+use cybermesh_node_api::access::AccessSettings;
+use cybermesh_node_api::audit::Recorder;
 use cybermesh_service::tls::{KeyExchange, PqcMode};
 use cybermesh_support::Wait;
 use prometheus::{Registry, TextEncoder};

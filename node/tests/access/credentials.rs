@@ -5,8 +5,8 @@ use std::num::NonZeroU32;
 use cybermesh_api::pb;
 use cybermesh_api::pb::query_client::QueryClient;
 use cybermesh_engine::NodeState;
+use cybermesh_node_api::access::{AccessSettings, api_key};
 use cybermesh_proto::wire::Text;
-use cybermesh_server::access::{AccessSettings, api_key};
 use serde_json::json;
 
 use crate::access::client::{

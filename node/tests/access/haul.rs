@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_api::pb;
-use cybermesh_executor::outbound;
+use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::subject::Subject;

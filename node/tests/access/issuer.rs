@@ -6,7 +6,7 @@ use axum::Router;
 use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use cybermesh_server::access::AccessSettings;
+use cybermesh_node_api::access::AccessSettings;
 use jsonwebtoken::{Algorithm, EncodingKey, crypto};
 use rcgen::KeyPair;
 use serde_json::{Value, json};

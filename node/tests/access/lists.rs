@@ -14,7 +14,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1::Grant;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_state::fixtures::corrupt_from;
+use cybermesh_state::damage::corrupt_from;
 use cybermesh_verify::SubtreeList;
 use serde_json::Value;
 

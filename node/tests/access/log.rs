@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use cybermesh_api::pb;
-use cybermesh_server::access::AccessSettings;
-use cybermesh_server::api::Shared;
-use cybermesh_server::audit::{Log, Recorder, Rotation, run_writer};
+use cybermesh_node_api::Shared;
+use cybermesh_node_api::access::AccessSettings;
+use cybermesh_node_api::audit::{Log, Recorder, Rotation, run_writer};
 use cybermesh_support::Wait;
 use prometheus::Registry;
 use serde_json::{Value, json};

@@ -6,11 +6,11 @@ use std::future::poll_fn;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{Request, Response};
-use cybermesh::local::LocalCluster;
-use cybermesh::produce::Producer;
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, send};
 use cybermesh_e2e::launch;
+use cybermesh_local::LocalCluster;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;

@@ -4,7 +4,7 @@
 //! the hidden events byte for byte. Each attack has a control, in which a reader with clearance or the true nonce succeeds.
 
 use cybermesh_api::pb;
-use cybermesh_executor::applied::OutboundBody;
+use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
 use cybermesh_proto::access::Permission;
 use cybermesh_proto::consensus::{Item, ItemKind};

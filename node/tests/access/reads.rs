@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_api::pb;
 use cybermesh_effects::items;
-use cybermesh_executor::outbound;
+use cybermesh_executor::context::outbound;
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{RuleRow, Space, decode, keys};

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use cybermesh_engine::EngineHandle;
 use cybermesh_fixtures::cluster::GENESIS_TIME_US;
-use cybermesh_server::access::AccessSettings;
-use cybermesh_server::api;
-use cybermesh_server::api::Shared;
-use cybermesh_server::audit::Recorder;
+use cybermesh_node_api::Shared;
+use cybermesh_node_api::access::AccessSettings;
+use cybermesh_node_api::audit::Recorder;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::tls::TlsSettings;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
@@ -52,16 +51,21 @@ pub async fn serve(engine: EngineHandle, access: AccessSettings) -> Client {
 pub async fn serve_with(engine: EngineHandle, shared: &Shared, tls: Option<TlsSettings>) -> Client {
     let authority = tls.as_ref().map(|tls| tls.authority.clone());
     let settings = ApiSettings { listen: "127.0.0.1:0".parse().unwrap(), tls };
-    let grpc = api::bind(&settings, shared).await.unwrap();
-    let http = api::http::bind(&settings, shared).await.unwrap();
+    let grpc = cybermesh_node_api::bind(&settings, shared).await.unwrap();
+    let http = cybermesh_node_api::http::bind(&settings, shared).await.unwrap();
     let client = Client::new(grpc.address(), http.address(), authority);
-    tokio::spawn(api::serve(
+    tokio::spawn(cybermesh_node_api::serve(
         engine.clone(),
-        cybermesh_server::api::http::AnsweringNode::alone("node-1"),
+        cybermesh_node_api::http::AnsweringNode::alone("node-1"),
         grpc,
         pending(),
     ));
-    tokio::spawn(api::http::serve(engine, api::http::AnsweringNode::alone("node-1"), http, pending()));
+    tokio::spawn(cybermesh_node_api::http::serve(
+        engine,
+        cybermesh_node_api::http::AnsweringNode::alone("node-1"),
+        http,
+        pending(),
+    ));
     client
 }
 

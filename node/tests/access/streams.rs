@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_node_api::access::AccessSettings;
 use cybermesh_proto::message::pb::control::v1::Grant;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_server::access::AccessSettings;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use cybermesh_api::pb;
-use cybermesh_executor::outbound;
+use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_node_api::access::AccessSettings;
+use cybermesh_node_api::http::OPENAPI;
 use cybermesh_proto::consensus::Item;
-use cybermesh_server::access::AccessSettings;
-use cybermesh_server::api::http::OPENAPI;
 use prost::Message;
 use serde_json::Value;
 use tonic::client::Grpc;
@@ -201,7 +201,7 @@ fn routes() -> Vec<String> {
             routes.extend(verbs.map(|verb| format!("{} {path}", verb.to_uppercase())));
         }
     }
-    for call in include_str!("../../server/src/api/http/mod.rs").split(".route(").skip(1) {
+    for call in include_str!("../../api/src/http/mod.rs").split(".route(").skip(1) {
         let mut parts = call.splitn(3, '"').skip(1);
         let (path, handler) = (parts.next().unwrap(), parts.next().unwrap());
         assert!(handler.trim_start_matches([',', ' ', '\n']).starts_with("get("), "{path} is no GET route");
@@ -359,7 +359,8 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
         let channel = client.channel().await.unwrap();
         for (cells, row) in TABLE {
             let expected = if cells.split(' ').nth(column).unwrap() == "x" { OK } else { *refusal };
-            let is_missing = *row == "GET /verify.html" && cybermesh_server::console::verify_page().is_none();
+            let is_missing =
+                *row == "GET /verify.html" && cybermesh_node_api::console::verify_page().is_none();
             let expected = if is_missing { "404 api.not_found" } else { expected };
             let found = call(client, client.over(channel.clone()), row, &items).await;
             if found != expected {

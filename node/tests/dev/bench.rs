@@ -1,6 +1,6 @@
 //! Tests `cybermesh bench --broker`.
 
-use cybermesh_ingest::kafka::{Connection, scan};
+use cybermesh_kafka::{Connection, scan};
 
 use super::Dev;
 

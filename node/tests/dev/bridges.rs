@@ -5,8 +5,8 @@ use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Sender};
 use cybermesh_support::until;
 use rustix::process::{Pid, Signal, kill_process};
 

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use cybermesh::produce::Producer;
 use cybermesh_keys::Signer as _;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::message::pb::event::v1::Event;
 use serde_json::{Value, json};
 

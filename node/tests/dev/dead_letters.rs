@@ -4,11 +4,11 @@ use std::process::{Child, Command, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh::produce::Producer;
 use cybermesh_fixtures::events::signed_events;
-use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::{Record, dead_letter};
+use cybermesh_kafka::source::{Record, dead_letter};
+use cybermesh_kafka::{Connection, Sender};
 use cybermesh_keys::Signer as _;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, DeadLetter, Leaf};
 use cybermesh_proto::message::pb::event::v1::{self as pb, Event};

@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Instant;
 
-use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Sender};
 use cybermesh_support::Wait;
 use serde_json::{Value, json};
 

@@ -6,8 +6,8 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use cybermesh_ingest::kafka::{Connection, Sender, TopicPartition, scan};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Sender, TopicPartition, scan};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use cybermesh::produce::Producer;
+use cybermesh_local::produce::Producer;
 use cybermesh_server::home::open_keys;
 use cybermesh_service::SetupError;
 use cybermesh_support::Wait;

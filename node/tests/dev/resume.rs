@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::{Child, Command};
 
 use cybermesh_client::Endpoints;
-use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Sender};
 use cybermesh_support::{Wait, reserve_ports, until};
 use rustix::process::{Pid, Signal, kill_process};
 

@@ -81,7 +81,7 @@ fn folder_for_the_host_has_the_published_ports_and_no_key_of_an_administrator() 
     }
     assert!(host.join("producers/sensor.key").exists() && !host.join("administrators").exists());
     let changes = fs::read_dir(volumes.0.path().join("node-1/first-changes")).unwrap();
-    assert_eq!(changes.count(), cybermesh::presets::POLICIES.len() + 1);
+    assert_eq!(changes.count(), cybermesh_local::presets::POLICIES.len() + 1);
 }
 
 #[test]

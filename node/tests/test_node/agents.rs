@@ -6,12 +6,12 @@ use cybermesh_fixtures::agents::{acknowledgement, enforcement, enrolment, issue_
 use cybermesh_fixtures::events::signed;
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::Signer as _;
+use cybermesh_node_api::access::NodeName;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::AgentLogin;
 use cybermesh_proto::message::{login_signing_bytes, signature_list};
 use cybermesh_proto::{ChainId, Code, Kid};
-use cybermesh_server::access::NodeName;
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
 

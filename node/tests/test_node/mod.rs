@@ -12,9 +12,9 @@ use std::sync::Arc;
 use cybermesh_client::Endpoint;
 use cybermesh_effects::policies::{TRUSTED, compiled};
 use cybermesh_engine::{Admitted, CertifiedHead, EngineHandle, NodeState, Status, Submission, Submissions};
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::secret::Secret;
+use cybermesh_executor::context::secret::Secret;
 use cybermesh_executor::tree::Tree;
 use cybermesh_fixtures::cluster::{Member, genesis, members, producer};
 use cybermesh_fixtures::events::{anomaly, bundle};
@@ -22,6 +22,9 @@ use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::rows::{Mode, Policies, Space, decode, keys};
+use cybermesh_node_api::access::AccessSettings;
+use cybermesh_node_api::audit::Recorder;
+use cybermesh_node_api::{Shared, bind, serve};
 use cybermesh_proto::consensus::*;
 use cybermesh_proto::domain::Domain;
 use cybermesh_proto::genesis::{Genesis, Reach, TopicPartitions, TrustedGenesis};
@@ -33,9 +36,6 @@ use cybermesh_proto::message::signature_list;
 use cybermesh_proto::pae::pae;
 use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{BatchSeq, ChainId, Count, DecisionHash, Height, ItemId, TimeUs, ValidatorIndex};
-use cybermesh_server::access::AccessSettings;
-use cybermesh_server::api::{Shared, bind, serve};
-use cybermesh_server::audit::Recorder;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_state::{
     Commit, Horizon, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore, StateStore,
@@ -470,7 +470,7 @@ pub async fn serve_grpc_with(engine: EngineHandle, shared: &Shared) -> (Endpoint
     let (stop, stopped) = oneshot::channel::<()>();
     tokio::spawn(serve(
         engine,
-        cybermesh_server::api::http::AnsweringNode::alone("node-1"),
+        cybermesh_node_api::http::AnsweringNode::alone("node-1"),
         listener,
         async move { drop(stopped.await) },
     ));

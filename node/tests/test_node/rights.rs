@@ -1,10 +1,10 @@
 //! Gives the test node's principals their grants and API keys.
 
+use cybermesh_node_api::access::api_key;
 use cybermesh_proto::Code;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{Grant, RevokePrincipal, SetPrincipal, SetRights, SetRole};
-use cybermesh_server::access::api_key;
 
 use super::Node;
 

@@ -11,26 +11,26 @@
 //! 2. The **form** needs the committee: chain, epoch, signers, their number and signature lengths.
 //! 3. The **signatures** are verified last.
 
-mod attestation;
-mod batch;
-mod catch_up;
-mod certificate;
-mod committee;
-mod decision;
-mod epoch_change;
-mod evidence;
-mod header;
-mod heartbeat;
-mod index_set;
-mod item;
-mod proposal;
-mod quorum;
-mod recovery;
-mod report;
-mod statement;
-mod timeout;
-mod validator_set;
-mod vote;
+pub mod attestation;
+pub mod batch;
+pub mod catch_up;
+pub mod certificate;
+pub mod committee;
+pub mod decision;
+pub mod epoch_change;
+pub mod evidence;
+pub mod header;
+pub mod heartbeat;
+pub mod index_set;
+pub mod item;
+pub mod proposal;
+pub mod quorum;
+pub mod recovery;
+pub mod report;
+pub mod statement;
+pub mod timeout;
+pub mod validator_set;
+pub mod vote;
 
 pub use attestation::{Attestation, AttestationStatement, DecisionCertificate};
 pub use batch::{Batch, BatchHeader, BatchRef};

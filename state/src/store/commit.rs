@@ -7,7 +7,7 @@
 
 use std::sync::PoisonError;
 
-use cybermesh_executor::applied::{Applied, DecidedItem, OutboundRow, Writes};
+use cybermesh_executor::context::applied::{Applied, DecidedItem, OutboundRow, Writes};
 use cybermesh_executor::tree::{TreeUpdate, TreeView};
 use cybermesh_proto::consensus::{BatchRef, Decision, Header, LogState};
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;

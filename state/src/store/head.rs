@@ -24,13 +24,15 @@ pub struct HeadSummary {
 
 /// The values against which the next commit is validated.
 #[derive(Clone, Debug)]
-pub(crate) struct Head {
-    pub(crate) newest: HeadSummary,
-    pub(crate) audit: Frontier,
+pub struct Head {
+    /// The newest applied height.
+    pub newest: HeadSummary,
+    /// The frontier of the audit log.
+    pub audit: Frontier,
     /// The frontier over the decisions from height 0 through the newest height.
-    pub(crate) history: Frontier,
+    pub history: Frontier,
     /// The newest sequence number of each outbound (topic, partition).
-    pub(crate) seqs: BTreeMap<(u16, u32), u64>,
+    pub seqs: BTreeMap<(u16, u32), u64>,
     /// The newest synced generation of the safety record.
     pub(crate) synced_generation: u64,
     /// The encoded consensus context, which goes into the undo record of the next block.

@@ -8,7 +8,7 @@
 //!   for each run: batch, index of the first transaction, count, outcome     (varints)
 //! ```
 
-use cybermesh_executor::applied::DecidedItem;
+use cybermesh_executor::context::applied::DecidedItem;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;

@@ -12,7 +12,7 @@
 
 use std::ops::RangeInclusive;
 
-use cybermesh_executor::applied::DecidedItem;
+use cybermesh_executor::context::applied::DecidedItem;
 use cybermesh_proto::{Class, Code, Height, ItemId};
 
 use super::index::Key;

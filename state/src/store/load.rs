@@ -4,8 +4,8 @@
 
 use std::path::Path;
 
-use cybermesh_executor::applied::{Quarantined, Writes};
-use cybermesh_executor::secret::Secret;
+use cybermesh_executor::context::applied::{Quarantined, Writes};
+use cybermesh_executor::context::secret::Secret;
 use cybermesh_executor::tree::{Tree, TreeUpdate};
 use cybermesh_model::rows::keys::single;
 use cybermesh_model::rows::{Space, decode as decode_row};

@@ -180,7 +180,8 @@ impl StateStore {
 }
 
 impl StateReader {
-    pub(crate) fn head(&self) -> Arc<Head> {
+    /// Returns the values on which the next block builds.
+    pub fn head(&self) -> Arc<Head> {
         Arc::clone(&self.head.read().unwrap_or_else(PoisonError::into_inner))
     }
 

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::applied::{OutboundBody, OutboundRow};
+use cybermesh_executor::context::applied::{OutboundBody, OutboundRow};
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::{Digest, Height};
 

@@ -1,6 +1,6 @@
 //! Reads of decisions, headers, audit leaves and the consensus context.
 
-use cybermesh_executor::applied::Quarantined;
+use cybermesh_executor::context::applied::Quarantined;
 use cybermesh_proto::consensus::{Decision, Header, OutboxHeads, ValidatorSet};
 use cybermesh_proto::limits::VALIDATORS_MAX;
 use cybermesh_proto::wire::{List, Wire, decode_canonical};

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use cybermesh_executor::block::outlook;
-use cybermesh_executor::outbound;
+use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::{COMMITS, Chain, EPOCHS};
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Header;

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::applied::{Applied, Writes};
+use cybermesh_executor::context::applied::{Applied, Writes};
 use cybermesh_executor::tree::{Builder, Tree, TreeUpdate};
 use cybermesh_model::rows::Space;
 use cybermesh_model::rows::keys::describe_subtree;

@@ -1,6 +1,6 @@
 //! The checks of the [scrub](crate::scrub) that compare rows with the hashes in the decisions.
 
-use cybermesh_executor::applied::OutboundBody;
+use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_executor::tree::TreeView;
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::consensus::{BatchRef, Decision};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Included};
 use std::sync::{Arc, PoisonError};
 
-use cybermesh_executor::applied::Writes;
+use cybermesh_executor::context::applied::Writes;
 use cybermesh_executor::tree::{self, Scan, Tree, TreeUpdate, TreeView};
 use cybermesh_model::view::{Row, View, ViewError};
 use cybermesh_proto::state_proof::{StateProof, key_hash, subtree_of};

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use cybermesh_executor::applied::SearchKeys;
+use cybermesh_blocks::{BlockShape, TestBlock};
+use cybermesh_executor::context::applied::SearchKeys;
 use cybermesh_proto::{ChainId, Digest, Height};
-use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{Horizon, InstanceId, MemoryBudget, Owner, StateError, StateStore};
 use tempfile::TempDir;
 
@@ -30,9 +30,14 @@ impl TestDir {
     /// Creates a directory with a new state store.
     pub fn new(rows: u64) -> Self {
         let dir = Self { directory: TempDir::new().unwrap() };
-        let (writes, tree) = fixtures::genesis_rows(rows).unwrap();
-        StateStore::create(&dir.path(), &owner(), &memory(), &fixtures::initial_state(&writes, &tree))
-            .unwrap();
+        let (writes, tree) = cybermesh_blocks::genesis_rows(rows).unwrap();
+        StateStore::create(
+            &dir.path(),
+            &owner(),
+            &memory(),
+            &cybermesh_blocks::initial_state(&writes, &tree),
+        )
+        .unwrap();
         dir
     }
 
@@ -94,7 +99,7 @@ pub fn commit_edited(
 ) -> Vec<TestBlock> {
     (0..blocks)
         .map(|_| {
-            let mut block = fixtures::next_block(store.reader(), &owner(), shape).unwrap();
+            let mut block = cybermesh_blocks::next_block(store.reader(), &owner(), shape).unwrap();
             block.applied.items.iter_mut().filter_map(|item| item.search_keys.as_mut()).for_each(&mut edit);
             store.commit(&block.commit()).unwrap();
             block

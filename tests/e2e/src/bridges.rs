@@ -1,6 +1,6 @@
 //! Inspects the bridges of a cluster through their metrics and logs, and waits for their work.
 
-use cybermesh_ingest::kafka::Reader;
+use cybermesh_kafka::Reader;
 use rustix::process::Signal;
 
 use crate::operator::get;

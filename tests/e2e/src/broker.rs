@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
-use cybermesh_ingest::kafka::{Committed, Connection, Reader, Sender, TopicPartition};
+use cybermesh_kafka::{Committed, Connection, Reader, Sender, TopicPartition};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::error::KafkaResult;
 use rdkafka::{Offset, TopicPartitionList};

@@ -7,12 +7,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cybermesh::local::{LocalBridge, bridge_clients};
-use cybermesh::produce::{Producer, SignatureMode};
 use cybermesh_api::pb;
 use cybermesh_client::Client;
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_ingest::kafka::Connection;
+use cybermesh_kafka::Connection;
+use cybermesh_local::produce::{Producer, SignatureMode};
+use cybermesh_local::{LocalBridge, bridge_clients};
 use cybermesh_proto::Code;
 use cybermesh_proto::event::Demand;
 use cybermesh_server::home::{ClusterPlan, NodePlan, ProducerPlan, open_keys};
@@ -22,11 +22,10 @@ use cybermesh_support::Wait;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::TestError;
 use crate::error::ensure;
-use crate::launch;
 use crate::power::Power;
 use crate::statements::Statements;
+use crate::{TestError, launch};
 
 /// The `network` field of all test events.
 const NETWORK: &str = "cybermesh";

@@ -8,10 +8,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::{Connection, KafkaError, Polled, Reader, TopicPartition};
+use cybermesh_fixtures::consumer::topics::{Partition, Topics};
+use cybermesh_fixtures::consumer::{CheckedRecord, RecordVerifier};
+use cybermesh_kafka::{Connection, KafkaError, Polled, Reader, TopicPartition};
 use cybermesh_keys::Fast;
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_verify::{CheckedRecord, LightClient, Partition, RecordVerifier, Topics};
+use cybermesh_verify::LightClient;
 
 const GROUP: &str = "cybermesh-e2e";
 /// One read takes at most 1,024 records, so that the caller soon checks its condition.

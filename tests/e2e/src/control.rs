@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh::local::LocalCluster;
-use cybermesh_ingest::kafka::{Connection, Polled, Reader, TopicPartition};
-use cybermesh_ingest::source::Record;
+use cybermesh_fixtures::consumer::{CheckedRecord, RecordStatus};
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Polled, Reader, TopicPartition};
+use cybermesh_local::LocalCluster;
 use cybermesh_proto::message::pb::control::v1::{EventRecord, RuleRecord};
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{Code, Digest, Height, ItemId};
-use cybermesh_verify::{CheckedRecord, RecordStatus};
 use prost::Message as _;
 
 use crate::consumer::VerifyingConsumer;

@@ -5,8 +5,8 @@ use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use cybermesh::local::LocalCluster;
 use cybermesh_client::Endpoints;
+use cybermesh_local::LocalCluster;
 use cybermesh_server::home::ClusterPlan;
 use cybermesh_support::reserve_ports;
 use tempfile::TempDir;

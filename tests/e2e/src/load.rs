@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use cybermesh::local::LocalCluster;
-use cybermesh::produce::Producer;
 use cybermesh_api::pb;
 use cybermesh_client::{Backoff, Channels, Client, ClientError, Endpoint};
 use cybermesh_keys::Signer as _;
+use cybermesh_local::LocalCluster;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{ChainId, Class, Code, Digest};
 use tokio::sync::{mpsc, watch};

@@ -7,10 +7,10 @@ use std::io::Error;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use cybermesh::produce::Producer;
-use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_keys::{Fast, Signer as _, sign_statement};
+use cybermesh_local::produce::Producer;
 use cybermesh_model::chain::Chain;
 use cybermesh_proto::consensus::{
     AttestationStatement, Batch, BatchHeader, BatchRef, Block, DecisionCertificate, EpochChange, Header,

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use cybermesh::produce::Producer;
-use cybermesh_ingest::kafka::{Connection, Sender};
-use cybermesh_ingest::source::{Record, decode_bundle};
+use cybermesh_kafka::source::{Record, decode_bundle};
+use cybermesh_kafka::{Connection, Sender};
 use cybermesh_keys::Signer as _;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{Code, ItemId};
 

@@ -1,6 +1,6 @@
 //! The auditor's records verify after all validators were replaced twice.
 
-use cybermesh_ingest::kafka::{TopicPartition, scan};
+use cybermesh_kafka::{TopicPartition, scan};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::event::v1::Event;
 

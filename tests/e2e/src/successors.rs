@@ -11,7 +11,7 @@ impl TestCluster {
     /// of the cluster's nodes.
     pub(crate) fn add_node(&mut self, name: &str) -> Result<Validator, TestError> {
         let used = self.local.nodes.iter().map(|node| node.plan.p2p.port()).max();
-        let port = cybermesh::local::free_ports(used.unwrap_or_default().saturating_add(10), 1);
+        let port = cybermesh_local::free_ports(used.unwrap_or_default().saturating_add(10), 1);
         let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
         let mut peers = Vec::new();
         for node in &self.local.nodes {

@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{JoinHandle, spawn};
 use std::time::{Duration, Instant};
 
-use cybermesh::local::processor_us;
+use cybermesh_local::processor_us;
 use rustix::process::Signal;
 
 use crate::TestError;

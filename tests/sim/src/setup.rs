@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_mempool::Rules;
 use cybermesh_proto::TimeUs;
 use cybermesh_proto::consensus::{Validator, ValidatorSet};

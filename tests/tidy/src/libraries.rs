@@ -18,7 +18,7 @@ const RESTRICTIONS: &[Restriction] = &[
     // The end-to-end tests need a Kafka client that breaks our rules.
     Restriction {
         library: "rdkafka*",
-        crates: &["cybermesh", "cybermesh-bridge", "cybermesh-ingest", "cybermesh-gateway", "cybermesh-e2e"],
+        crates: &["cybermesh", "cybermesh-bridge", "cybermesh-kafka", "cybermesh-gateway", "cybermesh-e2e"],
         tests_too: true,
     },
     Restriction { library: "aws-lc-*", crates: &["cybermesh-keys"], tests_too: false },

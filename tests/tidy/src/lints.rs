@@ -11,10 +11,11 @@ use crate::tree::{assert_no_findings, root};
 const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor", "node/join"];
 /// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
 /// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
-const COMMON: &[&str] = &["", "proto/keys", "proto/api", "proto/model/answers"];
+const COMMON: &[&str] =
+    &["", "proto/keys", "proto/api", "proto/model/answers", "proto/service", "proto/client"];
 /// The only file that may contain unsafe code, and its crate, which therefore has a copy of the workspace's lints.
-const EXPORTS: &str = "node/wasm/src/exports.rs";
-const WASM: &str = "node/wasm";
+const EXPORTS: &str = "node/console/verifier/src/exports.rs";
+const WASM: &str = "node/console/verifier";
 
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))

@@ -2,8 +2,8 @@
 
 use cybermesh_client::{Channels, Cluster, Endpoint, Nodes};
 use cybermesh_effects::{Account, items};
-use cybermesh_ingest::kafka::read_at;
-use cybermesh_ingest::source::parse_dead_letter;
+use cybermesh_kafka::read_at;
+use cybermesh_kafka::source::parse_dead_letter;
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_support::{TIMEOUT, Wait};
 use prometheus::{Registry, TextEncoder};

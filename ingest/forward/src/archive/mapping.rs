@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use cybermesh_client::{Contents, ProvenHeight};
-use cybermesh_executor::outbound;
+use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::keys;
 use cybermesh_model::subject::Subject;

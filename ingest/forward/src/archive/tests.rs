@@ -10,7 +10,7 @@ use cybermesh_effects::items::{
 };
 use cybermesh_effects::system_items::{log_report, parameters, two_votes};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
-use cybermesh_executor::applied::OutboundBody;
+use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_fixtures::agents::{issue_ticket, remove_agent};
 use cybermesh_fixtures::fake::{key_list, validator, validators};
 use cybermesh_model::rows::keys;

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cybermesh_client::{Detail, HeightSource, Nodes, ProvenHeight, Source as _, SourceError};
-use cybermesh_ingest::kafka::{Committed, Connection, KafkaError, Sender, TopicPartition};
-use cybermesh_ingest::source::Record as KafkaRecord;
+use cybermesh_kafka::source::Record as KafkaRecord;
+use cybermesh_kafka::{Committed, Connection, KafkaError, Sender, TopicPartition};
 use cybermesh_proto::commits::{encode_value, type_of};
 use cybermesh_proto::consensus::EpochChange;
 use cybermesh_proto::merkle::BlockTree;

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use cybermesh_ingest::kafka::{Connection, KafkaError, Sender};
-use cybermesh_ingest::source::Record as KafkaRecord;
+use cybermesh_kafka::source::Record as KafkaRecord;
+use cybermesh_kafka::{Connection, KafkaError, Sender};
 use cybermesh_service::credentials::read_file;
 use cybermesh_service::traces::TRACEPARENT;
 
@@ -199,7 +199,7 @@ fn produce(
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_ingest::kafka::{EmbeddedBroker, TopicSpec, scan};
+    use cybermesh_kafka::{EmbeddedBroker, TopicSpec, scan};
 
     use super::*;
     use crate::position_file::tests::{one_height, records, refused};

@@ -17,7 +17,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::Source;
-use cybermesh_ingest::dead_file::{Appended, DEAD_BYTES_MAX, DeadFile, DeadLetter};
+use cybermesh_service::dead_file::{Appended, DEAD_BYTES_MAX, DeadFile, DeadLetter};
 use cybermesh_service::time::now_us;
 use cybermesh_service::traces::{self, Sampler};
 

@@ -13,8 +13,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::slice;
 
 use cybermesh_client::Source;
-use cybermesh_ingest::dead_file::DeadLetter;
 use cybermesh_proto::Height;
+use cybermesh_service::dead_file::DeadLetter;
 
 use crate::clock::Timing;
 use crate::reader::Reader;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use cybermesh_client::Cluster;
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
 use cybermesh_keys::{KeyRole, KeySet, ReaderKeys};
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::keys::Algorithm;

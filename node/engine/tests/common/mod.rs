@@ -13,7 +13,7 @@ use cybermesh_consensus::{Config, Outbound, codec};
 use cybermesh_engine::{
     CertifiedHead, DiskReading, Engine, EngineError, EngineParts, InboundSink, Submitter,
 };
-use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_fixtures::vectors::governed;

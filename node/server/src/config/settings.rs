@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cybermesh_consensus::retention::{HEIGHTS_MIN, Retention};
 use cybermesh_net::AllowedIps;
+use cybermesh_node_api::access::AccessSettings;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::wire::Text;
 use cybermesh_service::SetupError;
@@ -16,7 +17,6 @@ use cybermesh_service::tls::{Kem, KeyExchange, PqcMode};
 use jsonwebtoken::Algorithm;
 
 use super::value::{Bounded, Form, Hex32, Key, Origin, Pairs, Peers, ShellCommand, Values, Window};
-use crate::access::AccessSettings;
 
 macro_rules! settings {
     ($($(#[doc = $about:literal])+ $section:ident: $Section:ident {

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use cybermesh_model::rows::{AgentRow, Row, SourceRow};
+use cybermesh_node_api::health::sample::{SILENT_AGENTS, SILENT_SOURCES};
 use cybermesh_state::StateReader;
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::memory::for_each_row;
-use super::sample::{SILENT_AGENTS, SILENT_SOURCES};
 
 const SILENT: [&str; 2] = ["stale", "unreachable"];
 

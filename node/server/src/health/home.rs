@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use cybermesh_engine::{DiskProbe, DiskReading, DiskSpace};
+use cybermesh_node_api::health::checks::{CERTIFICATE_HELP, Check, FILE_LIMIT, FREE_SPACE, SETTINGS};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::tls::Certificate;
 use cybermesh_state::StateReader;
 use rustix::process::{Resource, getrlimit};
 
-use super::checks::{CERTIFICATE_HELP, Check, FILE_LIMIT, FREE_SPACE, SETTINGS};
 use super::memory::{MIB, TreeLimits, available_bytes, size};
 use crate::home::{Home, check_encryption};
 
@@ -139,7 +139,7 @@ fn check_certificate(certificate: &Certificate) -> Check {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::checks::Severity;
+    use cybermesh_node_api::health::checks::Severity;
 
     #[test]
     fn disk_below_the_reserve_fails_and_space_for_less_than_three_days_warns() {

@@ -9,12 +9,11 @@ use cybermesh_model::rows::{
     GROUPS_KEPT, Row, SCOPES_MAX, STREAMS_MAX, Space, TicketRow, decode, keys, read,
 };
 use cybermesh_model::view::ViewError;
+use cybermesh_node_api::health::checks::{Check, MEMORY};
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Genesis;
 use cybermesh_state::StateReader;
 use cybermesh_state::store::Version;
-
-use super::checks::{Check, MEMORY};
 
 pub(super) const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
@@ -133,7 +132,7 @@ pub(super) fn for_each_row<R: Row>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::checks::Severity;
+    use cybermesh_node_api::health::checks::Severity;
 
     #[test]
     fn limits_beyond_the_memory_of_the_machine_warn() {

@@ -13,18 +13,10 @@
 //!
 //! **Crashes.** A restart forgets the history, and the durations of the alerts begin again.
 
-mod alerts;
-pub mod checks;
 mod fleet;
 pub mod home;
 mod memory;
-mod monitor;
 mod policies;
 mod readers;
 mod rules;
-mod sample;
 pub(crate) mod sampler;
-mod tracker;
-
-pub use monitor::Monitor;
-pub(crate) use monitor::{Health, History};

@@ -13,13 +13,13 @@ use cybermesh_model::rows::{
     Activity, Conduct, KeyRow, Mode, Policies, Revision, Space, Usage, decode, keys, read,
 };
 use cybermesh_model::view::ViewError;
+use cybermesh_node_api::health::sample::{DOUBTED_KEYS, HELD_BACK, QUOTA_USED};
 use cybermesh_proto::Digest;
 use cybermesh_service::metrics::added;
 use cybermesh_state::store::Version;
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::memory::for_each_row;
-use super::sample::{DOUBTED_KEYS, HELD_BACK, QUOTA_USED};
 use crate::telemetry::{OTHER, TenantLabels};
 
 /// The metrics.

@@ -1,5 +1,6 @@
 //! Measures how long the keys of each reader last, for the metrics and the alert `ReaderKeysEnding`.
 
+use cybermesh_node_api::health::sample::ENDING_READERS;
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::metrics::added;
 use cybermesh_service::time::now_ms;
@@ -7,7 +8,6 @@ use cybermesh_state::StateReader;
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::memory::for_each_row;
-use super::sample::ENDING_READERS;
 use crate::telemetry::{OTHER, TenantLabels};
 
 /// Registers the gauges, and returns the function that updates them.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cybermesh_node_api::health::monitor::Monitor;
 use cybermesh_service::time::now_ms;
 use cybermesh_state::StateReader;
 use prometheus::Registry;
@@ -10,7 +11,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::home::HomeChecks;
-use super::monitor::Monitor;
 use super::policies::{Gauges, Rows};
 use super::{fleet, readers, rules};
 

@@ -16,6 +16,7 @@
 use std::path::Path;
 
 use cybermesh_keys::{Fast, KeyRole, Signer as _};
+use cybermesh_node_api::access::api_key;
 use cybermesh_proto::access::{ADMINISTRATOR, FirstPrincipal, Grant};
 use cybermesh_proto::consensus::{Validator, ValidatorSet};
 use cybermesh_proto::genesis::{
@@ -35,7 +36,6 @@ use super::make::{HomePlan, in_new_folder, new_keys, write_home};
 use super::plan::{
     ClientPlan, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan,
 };
-use crate::access::api_key;
 
 /// Above 64 validators the event size limit is halved, so that a block can contain one batch of each
 /// validator.

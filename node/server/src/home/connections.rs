@@ -1,6 +1,7 @@
 //! Derives the connection settings of a home: for the peer network, and for the TLS of the API.
 
 use cybermesh_net::{Member, PeerAddress, Settings};
+use cybermesh_node_api::program::PROGRAM;
 use cybermesh_proto::Code;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_service::SetupError;
@@ -9,7 +10,6 @@ use cybermesh_service::tls::{Certificate, PqcMode, TlsSettings};
 
 use super::Home;
 use super::layout::ADDRESSES;
-use crate::program::PROGRAM;
 
 impl Home {
     /// The validators of the genesis.

@@ -46,7 +46,7 @@ mod layout;
 mod load;
 mod make;
 mod open;
-mod open_keys;
+pub mod open_keys;
 mod passphrase_command;
 mod plan;
 mod program;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use cybermesh_consensus::record::Writer;
 use cybermesh_engine::{Rebuild, Replayed, certified_on_disk, replay};
 use cybermesh_model::chain::Chain;
+use cybermesh_node_api::program::PROGRAM;
 use cybermesh_proto::{Code, Height};
 use cybermesh_service::SetupError;
 use cybermesh_state::{FoundRecord, RecordFile, StateError};
@@ -18,7 +19,6 @@ use super::layout::{self};
 use super::open::Home;
 use super::replace::{LockedData, Unusable};
 use super::stores::{Stores, is_damage, refused};
-use crate::program::PROGRAM;
 
 /// The results that [`Home::roll_back`] undoes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cybermesh_executor::genesis::{carry_over, first_rows};
+use cybermesh_executor::block::genesis::{carry_over, first_rows};
 use cybermesh_executor::registry::parts_of_validator;
 use cybermesh_keys::Fast;
 use cybermesh_model::rows::{Administrators, Space, decode};

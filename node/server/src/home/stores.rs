@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use cybermesh_consensus::record::Writer;
 use cybermesh_engine::Rebuild;
-use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::block::genesis::GenesisState;
+use cybermesh_node_api::audit::{Log, Rotation};
 use cybermesh_proto::Code;
 use cybermesh_service::SetupError;
 use cybermesh_service::files::sync_folder_of;
@@ -21,7 +22,6 @@ use cybermesh_state::{
 use super::layout::{self, AUDIT, Data, Readers};
 use super::replace::{LockedData, Unusable};
 use super::{Home, encryption};
-use crate::audit::{Log, Rotation};
 
 /// The instance file may have 64 bytes. The id takes 32 hex digits.
 const INSTANCE_BYTES_MAX: usize = 64;

@@ -19,6 +19,11 @@ use cybermesh_engine::{
 };
 use cybermesh_keys::Signer as _;
 use cybermesh_net::NetworkHandle;
+use cybermesh_node_api::access::{AccessSettings, NodeName};
+use cybermesh_node_api::audit::{Recorder, Reporter};
+use cybermesh_node_api::health::monitor::Monitor;
+use cybermesh_node_api::http::AnsweringNode;
+use cybermesh_node_api::{AddressFilter, Listener, PeerList, ServeError, audit};
 use cybermesh_proto::Code;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_service::listen::ApiSettings;
@@ -38,13 +43,9 @@ use super::inbox::{Inbox, forward_events};
 use super::join::{Joiner, Metrics};
 use super::memory::StoresMemory;
 use super::scrub::{Scrubber, report_damage};
-use crate::access::{AccessSettings, NodeName};
 use crate::admin::{self, Readiness};
-use crate::api::http::AnsweringNode;
-use crate::api::{self, AddressFilter, Listener, PeerList, ServeError};
-use crate::audit::{self, Recorder, Reporter};
 use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
-use crate::health::{Monitor, sampler};
+use crate::health::sampler;
 use crate::home::{FIRST_CHANGES, Home, LockedData, Stores, Unusable};
 use crate::telemetry;
 
@@ -100,7 +101,7 @@ pub async fn start(
     let capture = capture(&home)?;
     // Process metrics (memory, CPU, open files) are optional.
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
-    crate::program::register(&registry).map_err(|error| unregistered(&error))?;
+    cybermesh_node_api::program::register(&registry).map_err(|error| unregistered(&error))?;
     let data = home.lock_data()?;
     let stores = or_wait(&home, home.open_checked(&data, skip_replay))?;
     let log = home.audit()?;
@@ -165,14 +166,17 @@ async fn bind_apis(
 ) -> Result<[Listener; 2], SetupError> {
     let refused = |what: &'static str| move |refusal| SetupError { what: what.into(), refusal };
     let access = AccessSettings { node: node_name(home), ..home.config.access.settings(&home.folder) };
-    let shared = api::Shared::new(access, recorder.clone());
+    let shared = cybermesh_node_api::Shared::new(access, recorder.clone());
     let shared =
         shared.map_err(refused("the API cannot start"))?.with_key_exchange(home.config.pqc.key_exchange());
     shared.register(registry).map_err(|error| unregistered(&error))?;
     let settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
-    let grpc = api::bind(&settings, &shared).await.map_err(refused("the gRPC API cannot start"))?;
+    let grpc =
+        cybermesh_node_api::bind(&settings, &shared).await.map_err(refused("the gRPC API cannot start"))?;
     let settings = ApiSettings { listen: home.config.http.listen, ..settings };
-    let http = api::http::bind(&settings, &shared).await.map_err(refused("the HTTP API cannot start"))?;
+    let http = cybermesh_node_api::http::bind(&settings, &shared)
+        .await
+        .map_err(refused("the HTTP API cannot start"))?;
     let filter =
         |name, allowed| AddressFilter::new(name, allowed, registry).map_err(|error| unregistered(&error));
     Ok([
@@ -285,14 +289,14 @@ impl RunningNode {
         let handle = engine.clone();
         let NodeName { name, key } = node_name(home);
         let local = AnsweringNode { name, key, peers: self.peers(), monitor: monitor.clone() };
-        let served = api::serve(engine.clone(), local.clone(), grpc, self.stopped());
+        let served = cybermesh_node_api::serve(engine.clone(), local.clone(), grpc, self.stopped());
         let served = served.map_err(move |error| match error {
             ServeError::Store(error) => failed_read(&handle, &error),
             other => other.to_string(),
         });
         self.tasks.spawn_on(served, &self.api.handle);
         let handle = engine.clone();
-        let served = api::http::serve(engine.clone(), local, http, self.stopped());
+        let served = cybermesh_node_api::http::serve(engine.clone(), local, http, self.stopped());
         self.tasks.spawn_on(served.map_err(move |error| failed_read(&handle, &error)), &self.api.handle);
         self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));
         let folder = home.folder.join(FIRST_CHANGES);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use cybermesh_engine::{TimedBlock, TimedEvent};
-use cybermesh_executor::applied::{OutboundBody, OutboundRow};
+use cybermesh_executor::context::applied::{OutboundBody, OutboundRow};
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::RuleRow;
 use cybermesh_proto::event::SignedEvent;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use cybermesh_engine::TimedEvent;
-use cybermesh_executor::applied::OutboundBody;
+use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
 use cybermesh_proto::scope::{Scope, binds};
 use cybermesh_proto::{Code, Height};

@@ -205,7 +205,7 @@ fn audit_leaf(index: u64, leaf: &AuditLeaf) -> pb::AuditEntry {
 mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
-    use cybermesh_executor::outbound::{leaf_of_event, name};
+    use cybermesh_executor::context::outbound::{leaf_of_event, name};
     use cybermesh_fixtures::cluster::producer;
     use cybermesh_fixtures::events::{anomaly, bundle, signed_events};
     use cybermesh_proto::audit::AuditEntry;

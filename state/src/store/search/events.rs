@@ -1,6 +1,6 @@
 //! The columns of [`Table::Events`]. The index of a row is the index of its item.
 
-use cybermesh_executor::applied::DecidedItem;
+use cybermesh_executor::context::applied::DecidedItem;
 use cybermesh_proto::access::Label;
 
 use super::query::{Column, Condition, Table};

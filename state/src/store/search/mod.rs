@@ -22,7 +22,7 @@ pub mod rules;
 mod segment;
 mod walk;
 
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 
 use crate::db::Batch;
 

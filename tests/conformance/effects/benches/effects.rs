@@ -12,7 +12,7 @@ use cybermesh_effects::clock::measured;
 use cybermesh_effects::load::{Load, Subjects};
 use cybermesh_effects::{Setup, TestChain};
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply, simulate};
-use cybermesh_executor::secret::Secret;
+use cybermesh_executor::context::secret::Secret;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::ValidatorIndex;

@@ -4,9 +4,9 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench prints its table")]
 
 use cybermesh_effects::clock::measured;
-use cybermesh_executor::applied::Writes;
-use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::secret::Secret;
+use cybermesh_executor::context::applied::Writes;
+use cybermesh_executor::context::secret::Secret;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_executor::tree::{TreeView as _, prove};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::{Digest, Height};

@@ -1,10 +1,10 @@
 //! An in-memory chain that applies each block immediately.
 
-use cybermesh_executor::applied::{Applied, OutboundBody, OutboundRow};
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::context::applied::{Applied, OutboundBody, OutboundRow};
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_fixtures::fake::{AcceptAll, key_list, validators};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::policy::PolicyId;

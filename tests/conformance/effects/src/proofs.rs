@@ -1,7 +1,7 @@
 //! Keeps the decisions, transactions and audit leaves of a test chain, and builds redrives with proofs
 //! from them.
 
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_proto::consensus::{Decision, Item, ItemKind};
 use cybermesh_proto::merkle::Log;
 use cybermesh_proto::message::pb::control::v1 as pb;
@@ -50,11 +50,13 @@ impl History {
     /// Keeps an applied block.
     pub fn record(&mut self, items: Vec<Item>, applied: &Applied) {
         let leaf =
-            |(index, (item, decided)): (u64, (Item, &cybermesh_executor::applied::DecidedItem))| TxLeaf {
-                index: Count::new(index),
-                author: ValidatorIndex::default(),
-                outcome: decided.outcome,
-                item,
+            |(index, (item, decided)): (u64, (Item, &cybermesh_executor::context::applied::DecidedItem))| {
+                TxLeaf {
+                    index: Count::new(index),
+                    author: ValidatorIndex::default(),
+                    outcome: decided.outcome,
+                    item,
+                }
             };
         self.blocks.push((0..).zip(transactions(&items).into_iter().zip(&applied.items)).map(leaf).collect());
         self.history.append(applied.decision.hash().0.as_bytes());

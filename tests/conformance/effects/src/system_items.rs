@@ -1,9 +1,9 @@
 //! Builders for governance actions, evidence and reports, and for chains and blocks with custom settings.
 
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply};
-use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::context::applied::Applied;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_model::chain::Chain;
 use cybermesh_model::policy::Policy;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::applied::{Applied, OutboundBody};
-use cybermesh_executor::genesis::first_rows;
+use cybermesh_executor::block::genesis::first_rows;
+use cybermesh_executor::context::applied::{Applied, OutboundBody};
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
     CHUNK_SEQS, Chunk, Mode, Origin, PrincipalRow, ProducerId, RightsRevision, RoleRow, RuleAction, Space,

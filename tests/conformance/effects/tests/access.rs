@@ -7,7 +7,7 @@ use cybermesh_effects::system_items::{
     set_role, validators,
 };
 use cybermesh_effects::{Setup, TestChain, codes, genesis};
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_model::rows::{
     PrincipalRow, Reported, RightsRevision, RoleRow, Space, effective_permissions, keys,
 };

@@ -6,7 +6,7 @@ use cybermesh_effects::items::{bundle, event, id, signed, transactions, with_pay
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain, codes, outbound_leaf};
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::Space;
 use cybermesh_model::view::Writes;

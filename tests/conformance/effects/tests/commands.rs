@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use cybermesh_effects::items::with_rule_request;
-use cybermesh_executor::memory::MemoryStore;
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_model::rows::RuleAction::{self, Allow, Deny};
 use cybermesh_model::rows::{Conduct, Space, keys};
 use cybermesh_proto::Code::{

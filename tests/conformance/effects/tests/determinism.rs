@@ -4,8 +4,8 @@
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::{Account, Setup, TestChain, codes, outbound_leaf};
-use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::{DecodedBatch, DecodedItem, Parent, apply, simulate};
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
@@ -83,7 +83,8 @@ fn check_outbound(fixture: &TestChain, now: u64, items: &[Item], applied: &Appli
         assert_eq!(outbound_leaf(items, applied, row, now).seq, row.seq);
     }
     let heads =
-        cybermesh_executor::outbound::heads(&fixture.chain, &fixture.store, applied.decision.epoch).unwrap();
+        cybermesh_executor::context::outbound::heads(&fixture.chain, &fixture.store, applied.decision.epoch)
+            .unwrap();
     assert_eq!(heads.hash(), applied.decision.outbox.heads_hash);
 }
 

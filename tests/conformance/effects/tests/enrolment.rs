@@ -5,7 +5,7 @@ use cybermesh_effects::items::{governance, signed, with_payload};
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::{decide, register, renew};
 use cybermesh_effects::{Account, codes};
-use cybermesh_executor::agent::{Moment, refusal};
+use cybermesh_executor::registry::agent::{Moment, refusal};
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::agents::{enrolment, issue_ticket, remove_agent, withdraw_ticket};
 use cybermesh_fixtures::events;

@@ -2,7 +2,7 @@
 
 use cybermesh_effects::agents::signed_by;
 use cybermesh_effects::codes;
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_fixtures::agents::{enforcement, issue_ticket};
 use cybermesh_fixtures::fake::key_list;
 use cybermesh_model::chain::Topic;

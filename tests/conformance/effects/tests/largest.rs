@@ -5,8 +5,8 @@
 use cybermesh_effects::policy_load::worst;
 use cybermesh_effects::system_items::chain_of;
 use cybermesh_effects::{Setup, genesis};
-use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::secret::Secret;
+use cybermesh_executor::context::secret::Secret;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_executor::tree::prove;
 use cybermesh_fixtures::fake::validator;
 use cybermesh_model::counter::{Count, Counter, CounterId};

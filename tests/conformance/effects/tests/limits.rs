@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cybermesh_effects::codes;
 use cybermesh_effects::scenario::Scenario;
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_model::protected::site_of;
 use cybermesh_model::rows::{
     Conduct, Origin, PendingRule, Pool, Room, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, Used, decode,

@@ -43,7 +43,7 @@ mod whatif;
 mod windows;
 mod years;
 
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_model::rows::Space;
 use cybermesh_model::view::Writes;
 

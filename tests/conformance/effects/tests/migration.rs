@@ -5,7 +5,7 @@ use cybermesh_effects::items::{event, governance, id, signed, with_labels, with_
 use cybermesh_effects::proofs::{History, signed as signed_redrive};
 use cybermesh_effects::system_items::chain_of;
 use cybermesh_effects::{Account, Setup, codes};
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::Mode;

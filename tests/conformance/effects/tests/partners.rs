@@ -2,7 +2,7 @@
 
 use cybermesh_effects::items::with_rule_request;
 use cybermesh_effects::system_items::{register, revoke_stolen};
-use cybermesh_executor::applied::OutboundBody;
+use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{Held, Mode, Offer, Origin, RuleAction, RuleRow};
 use cybermesh_proto::Code;

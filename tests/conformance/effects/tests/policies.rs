@@ -3,7 +3,7 @@
 use cybermesh_effects::items::{id, with_verdict};
 use cybermesh_effects::policies::TRUSTED;
 use cybermesh_effects::system_items::set_groups;
-use cybermesh_executor::applied::OutboundBody;
+use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{Held, Mode, Origin, RuleAction};
 use cybermesh_proto::Code;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use cybermesh_effects::agents::{kid, signed_by};
 use cybermesh_effects::codes;
-use cybermesh_executor::applied::Applied;
 use cybermesh_executor::block::outlook;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_fixtures::agents::{enforcement, remove_agent};
 use cybermesh_fixtures::fake::AcceptAll;
 use cybermesh_model::rows::Space;

@@ -9,7 +9,7 @@ use cybermesh_effects::policies::compiled;
 use cybermesh_effects::proofs::History;
 use cybermesh_effects::system_items::parameters;
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain, codes};
-use cybermesh_executor::applied::{Applied, OutboundBody};
+use cybermesh_executor::context::applied::{Applied, OutboundBody};
 use cybermesh_model::chain::Topic;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Policy, PolicyId};

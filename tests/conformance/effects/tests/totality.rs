@@ -8,7 +8,7 @@ use cybermesh_effects::policies::TRUSTED;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::log_report;
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::context::applied::Applied;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::history::ChangedRule;
 use cybermesh_model::rows::{

@@ -10,12 +10,12 @@ use cybermesh_effects::system_items::{
     validators,
 };
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::applied::Applied;
+use cybermesh_executor::block::genesis::{carry_over, first_rows};
 use cybermesh_executor::block::{Outlook, Parent, outlook};
-use cybermesh_executor::genesis::{carry_over, first_rows};
-use cybermesh_executor::memory::MemoryStore;
-use cybermesh_executor::secret::Secret;
+use cybermesh_executor::context::applied::Applied;
+use cybermesh_executor::context::secret::Secret;
 use cybermesh_executor::tree::TreeView as _;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_fixtures::fake::{AcceptAll, key_list};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::parameters::Parameters;

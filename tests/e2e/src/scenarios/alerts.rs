@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::TopicPartition;
+use cybermesh_kafka::TopicPartition;
 use cybermesh_state::Store;
 
 use crate::faulty_machine::{self, FaultyMachines};

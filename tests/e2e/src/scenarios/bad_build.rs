@@ -7,8 +7,8 @@
 
 use std::time::{Duration, Instant};
 
-use cybermesh::produce::Producer;
 use cybermesh_api::pb::NodeState;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::PROTOCOL_VERSION;
 use tempfile::TempDir;
 

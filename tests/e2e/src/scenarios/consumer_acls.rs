@@ -2,7 +2,7 @@
 //!
 //! **Checks**: the consumer reads the commits records. The consumer reads no event until it has `--all-tenants`.
 
-use cybermesh_ingest::kafka::{Connection, scan};
+use cybermesh_kafka::{Connection, scan};
 
 use crate::error::ensure;
 use crate::producers::KafkaProducers;

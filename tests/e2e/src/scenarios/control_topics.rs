@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cybermesh_api::pb;
-use cybermesh_ingest::kafka::{Committed, TopicPartition};
+use cybermesh_fixtures::consumer::topics::Topics;
+use cybermesh_kafka::{Committed, TopicPartition};
 use cybermesh_proto::Digest;
-use cybermesh_verify::Topics;
 use rdkafka::admin::{AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::error::RDKafkaErrorCode;
 

@@ -9,10 +9,10 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use cybermesh::produce::{Producer, SignatureMode};
-use cybermesh_ingest::kafka::{Connection, Sender, TopicPartition};
-use cybermesh_ingest::source::{Record, decode_bundle, parse_dead_letter};
+use cybermesh_kafka::source::{Record, decode_bundle, parse_dead_letter};
+use cybermesh_kafka::{Connection, Sender, TopicPartition};
 use cybermesh_keys::Signer as _;
+use cybermesh_local::produce::{Producer, SignatureMode};
 use rustix::process::Signal;
 
 use crate::cluster::{TENANT, TIMEOUT, producer};

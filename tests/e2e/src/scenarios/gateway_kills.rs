@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use cybermesh_ingest::kafka::{Connection, TopicPartition, TopicSpec, ensure_topics, scan};
+use cybermesh_kafka::{Connection, TopicPartition, TopicSpec, ensure_topics, scan};
 use cybermesh_proto::event::{BareEvent, Bundle};
 use cybermesh_proto::message::record_from_bytes;
 

@@ -10,8 +10,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cybermesh::produce::Producer;
 use cybermesh_client::{Channels, ClientError, send};
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};
@@ -130,7 +130,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
 /// Creates the home of a fifth node, and returns the node's index and the path of its public key.
 async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), TestError> {
     let used = cluster.local.nodes.iter().map(|node| node.plan.p2p.port()).max().unwrap_or_default();
-    let port = cybermesh::local::free_ports(used.saturating_add(10), 1);
+    let port = cybermesh_local::free_ports(used.saturating_add(10), 1);
     let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
     let home = path(cluster, "node-5");
     let genesis = cluster.local.folder.join("genesis.cbor");

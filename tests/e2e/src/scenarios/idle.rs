@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cybermesh::produce::Producer;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_support::size;
 

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_ingest::kafka::{Committed, Connection, Sender, TopicPartition, scan};
-use cybermesh_ingest::source::dead_letter;
+use cybermesh_kafka::source::dead_letter;
+use cybermesh_kafka::{Committed, Connection, Sender, TopicPartition, scan};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_support::size;
 use rdkafka::ClientConfig;

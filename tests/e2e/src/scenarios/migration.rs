@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use cybermesh_ingest::kafka::{Connection, Sender, scan};
-use cybermesh_ingest::source::Record;
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Sender, scan};
 use cybermesh_proto::Code;
 
 use crate::error::ensure;

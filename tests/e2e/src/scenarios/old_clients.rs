@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::Router;
-use cybermesh::produce::{Producer, SignatureMode};
+use cybermesh_local::produce::{Producer, SignatureMode};
 use cybermesh_proto::event::event_id;
 use cybermesh_proto::message::RULE_REQUEST_TYPE;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};

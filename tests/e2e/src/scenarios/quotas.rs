@@ -9,12 +9,12 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use cybermesh::produce::Producer;
 use cybermesh_api::{pb, status};
 use cybermesh_client::Client;
-use cybermesh_ingest::kafka::Sender;
-use cybermesh_ingest::source::{Record, decode_bundle, parse_dead_letter};
+use cybermesh_kafka::Sender;
+use cybermesh_kafka::source::{Record, decode_bundle, parse_dead_letter};
 use cybermesh_keys::Signer as _;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::{Code, ItemId};
 use tokio::task::JoinSet;
 use tokio::time::interval;

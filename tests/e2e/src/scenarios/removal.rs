@@ -7,9 +7,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use cybermesh::produce::Producer;
 use cybermesh_api::pb;
 use cybermesh_client::send;
+use cybermesh_local::produce::Producer;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use cybermesh_client::{Channels, Client, Endpoint};
-use cybermesh_ingest::kafka::{Connection, TopicPartition, scan};
+use cybermesh_kafka::{Connection, TopicPartition, scan};
 use cybermesh_proto::commits::{CommitsRecord, decode_value, encode_value};
 use cybermesh_proto::consensus::{AttestationStatement, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::receipt::DecisionProof;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use cybermesh_model::rows::Space;
 use cybermesh_server::home::Home;
-use cybermesh_state::{Store, fixtures};
+use cybermesh_state::{Store, damage};
 use cybermesh_support::size;
 
 use crate::error::ensure;
@@ -159,7 +159,7 @@ pub(crate) fn damage(cluster: &TestCluster, index: usize, families: &[Family]) -
             "marks" if *store == Store::State => vec![1, 0, b'o'],
             _ => Vec::new(),
         };
-        fixtures::corrupt_from(data.join(store.name()), family, &from, 0)
+        damage::corrupt_from(data.join(store.name()), family, &from, 0)
             .map_err(|error| std::io::Error::other(format!("{family}: {error}")))?;
     }
     Ok(fs::write(data.join("state/SCRUB"), [])?)

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use cybermesh::local::processor_us;
+use cybermesh_local::processor_us;
 use tokio::time::interval;
 
 use crate::load::Load;

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use cybermesh_ingest::kafka::scan;
+use cybermesh_kafka::scan;
 use cybermesh_proto::message::record_from_bytes;
 use sha2::{Digest as _, Sha256};
 

@@ -3,7 +3,7 @@
 //!
 //! **Checks**: every readable event gets exactly one outcome. The bridges count each reset of an offset.
 
-use cybermesh_ingest::kafka::{Connection, Reader, TopicPartition};
+use cybermesh_kafka::{Connection, Reader, TopicPartition};
 use cybermesh_support::{Wait, size};
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;

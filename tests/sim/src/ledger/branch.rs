@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::fmt;
 use std::rc::Rc;
 
-use cybermesh_executor::applied::Writes;
-use cybermesh_executor::genesis::GenesisState;
-use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::block::genesis::GenesisState;
+use cybermesh_executor::context::applied::Writes;
 use cybermesh_executor::tree::TreeUpdate;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::snapshot::TiledLog;

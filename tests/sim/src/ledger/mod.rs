@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cybermesh_consensus::{Execution, Quarantine};
-use cybermesh_executor::applied::{Applied, DecidedItem, Quarantined};
+use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::genesis::GenesisState;
+use cybermesh_executor::context::applied::{Applied, DecidedItem, Quarantined};
 use cybermesh_mempool::ItemOutcome;
 use cybermesh_model::chain::Chain;
 use cybermesh_model::rows::keys;

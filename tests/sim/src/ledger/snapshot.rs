@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 
 use cybermesh_executor::block::outlook;
-use cybermesh_executor::memory::MemoryStore;
+use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_executor::tree::{TreeView as _, part};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;

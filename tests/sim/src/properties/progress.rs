@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::applied::DecidedItem;
+use cybermesh_executor::context::applied::DecidedItem;
 use cybermesh_proto::consensus::{Header, Item};
 use cybermesh_proto::{BatchId, Class, Code, Epoch, Height, ItemId, View};
 

@@ -6,7 +6,7 @@
 
 mod meter;
 mod replica;
-#[path = "../../../../node/src/bench/workload.rs"]
+#[path = "../../../../node/local/src/bench/workload.rs"]
 mod workload;
 
 use std::path::{Path, PathBuf};

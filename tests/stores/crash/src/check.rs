@@ -7,12 +7,12 @@
 
 use std::path::Path;
 
+use cybermesh_blocks::{TENANT, all_events, find_all, key, leaf_bytes};
 use cybermesh_consensus::record::RecordState;
 use cybermesh_proto::consensus::BatchRef;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::{BatchId, Digest, Height, ItemId};
-use cybermesh_state::fixtures::{TENANT, all_events, find_all, key, leaf_bytes};
 use cybermesh_state::store::Log;
 use cybermesh_state::{ItemPosition, StateReader};
 use cybermesh_verify::check_state;

@@ -4,8 +4,8 @@
 use std::io::Write as _;
 use std::path::Path;
 
+use cybermesh_blocks::{BlockShape, TestBlock};
 use cybermesh_proto::Height;
-use cybermesh_state::fixtures::{self, BlockShape, TestBlock};
 use cybermesh_state::{Commit, Horizon, MemoryBudget, Payload, StateError};
 
 use crate::acks::Ack;
@@ -64,7 +64,7 @@ fn run_heights(stores: &mut Stores, shape: &BlockShape, heights: u64) -> Result<
     // have been synced.
     generation = vote(stores, generation, 0)?;
     for _ in 0..heights {
-        let generated = fixtures::next_block(stores.state.reader(), &owner(), shape)?;
+        let generated = cybermesh_blocks::next_block(stores.state.reader(), &owner(), shape)?;
         let height = generated.applied.decision.height.get();
         put(stores, seed, height, &generated)?;
         generation = vote(stores, generation, height)?;

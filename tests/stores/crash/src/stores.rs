@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use cybermesh_blocks::BlockShape;
 use cybermesh_consensus::record::Writer;
 use cybermesh_consensus::{Generation, SafetyRecord};
 use cybermesh_proto::consensus::{Committee, EpochRoot, Signed, ValidatorSet, VoteStatement};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{Scheme, ValidatorSignature};
 use cybermesh_proto::{BlockId, ChainId, Digest, Epoch, Height, ValidatorIndex, View};
-use cybermesh_state::fixtures::{self, BlockShape};
 use cybermesh_state::{InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateError, StateStore};
 
 use crate::CrashError;
@@ -95,8 +95,13 @@ impl Stores {
             PayloadStore::create(&payload, &owner(), &memory())?;
         }
         if !state.exists() {
-            let (writes, tree) = fixtures::genesis_rows(FIRST_ROWS)?;
-            StateStore::create(&state, &owner(), &memory(), &fixtures::initial_state(&writes, &tree))?;
+            let (writes, tree) = cybermesh_blocks::genesis_rows(FIRST_ROWS)?;
+            StateStore::create(
+                &state,
+                &owner(),
+                &memory(),
+                &cybermesh_blocks::initial_state(&writes, &tree),
+            )?;
         }
         if !safety.join("safety.owner").exists() {
             RecordFile::create(&safety, &owner())?;

@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::process::Command;
 use std::time::Instant;
 
-use cybermesh::produce::OPERATOR_STREAM;
 use cybermesh_client::next_seq;
 use cybermesh_keys::Signer as _;
+use cybermesh_local::produce::OPERATOR_STREAM;
 use cybermesh_model::rows::ProducerId;
 use rustix::process::Signal;
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use cybermesh::produce::{Producer, SignatureMode};
+use cybermesh_local::produce::{Producer, SignatureMode};
 use cybermesh_model::rows::{AgentRow, RuleAction, RuleRow};
 use cybermesh_proto::Code;
 use cybermesh_proto::event::Demand;

@@ -1,0 +1,331 @@
+//! Applies one block: executes its items in order, extends the logs, numbers the outbound records and
+//! builds the decision.
+//!
+//! [`apply`] only reads the store. The caller persists the result, so a crash during execution changes
+//! nothing.
+
+pub mod genesis;
+pub(crate) mod transaction;
+
+use cybermesh_model::chain::Chain;
+use cybermesh_model::history::ChangedRule;
+use cybermesh_model::rows::{EpochRow, LogRow, Logs, RecentRoots, Space, keys};
+use cybermesh_model::view::{View, ViewError};
+use cybermesh_proto::audit::AuditLeaf;
+use cybermesh_proto::consensus::{Decision, Header, LogState, Outbox, OutboxHeads, ValidatorSet};
+use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::merkle::{Frontier, leaf_hash};
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Code, Count, DecisionHash, Digest, Height, TimeUs};
+
+use crate::context::BlockContext;
+use crate::context::applied::{Applied, DecidedItem, OutboundRow, Quarantined, Replaced, Writes};
+pub use crate::context::decoded::{DecodedBatch, DecodedItem};
+use transaction::Outcome;
+
+use crate::context::outbound;
+use crate::context::secret::{Purpose, Secret};
+use crate::governance;
+use crate::governance::members;
+use crate::registry::reachability;
+use crate::rules::{due, policy_change, rule, subject, subject_expiry};
+use crate::tree::TreeView;
+
+/// The result of the previous block, on which the next block builds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Parent {
+    /// The height of the previous block.
+    pub height: Height,
+    /// The hash of the previous decision.
+    pub decision: DecisionHash,
+    /// The state root after the previous block.
+    pub state_root: Digest,
+}
+
+impl Parent {
+    /// Returns the parent for the block that follows `decision`.
+    #[must_use]
+    pub fn of(decision: &Decision) -> Self {
+        Self { height: decision.height, decision: decision.hash(), state_root: decision.state_root }
+    }
+}
+
+/// Executes a block on `store`, which must contain the state after `parent`. See the
+/// [example](crate#example).
+///
+/// The call fails if the store cannot be read, if the height, epoch or state root does not match, or if
+/// the program does not support the protocol version of the epoch.
+pub fn apply(
+    store: &dyn TreeView,
+    chain: &Chain,
+    signatures: &dyn SignatureCheck,
+    parent: &Parent,
+    header: &Header,
+    batches: &[DecodedBatch],
+) -> Result<Applied, ViewError> {
+    if header.height != parent.height.next() {
+        return Err(ViewError::Fault(format!(
+            "block {} does not follow the applied height {}",
+            header.height, parent.height
+        )));
+    }
+    let root = store.tree().root();
+    if root != parent.state_root {
+        let Parent { height, state_root, .. } = parent;
+        return Err(ViewError::Fault(format!(
+            "the tree of height {height} has root {root}, expected {state_root}"
+        )));
+    }
+    let executed = execute(store, chain, signatures, parent, header, batches)?;
+    let salt = |subtree: &[u8]| executed.secret.salt(header.height, subtree);
+    let tree = store.tree().update_on(chain.threads, &executed.writes, salt)?;
+    let decision = Decision {
+        version: Decision::VERSION,
+        chain: chain.id,
+        epoch: header.epoch,
+        view: header.view,
+        height: header.height,
+        block: header.id(),
+        time_us: header.time_us,
+        previous: parent.decision,
+        history_root: executed.history_root,
+        tx: executed.tx,
+        state_root: tree.tree.root(),
+        audit_log: executed.audit_log,
+        outbox: executed.outbox,
+        validator_set_hash: executed.set_hash,
+        next_validator_set_hash: executed.next.as_ref().map_or(executed.set_hash, ValidatorSet::hash),
+        protocol_version: executed.protocol,
+        next_protocol_version: executed.next_protocol,
+    };
+    Ok(Applied {
+        decision,
+        next: executed.next,
+        writes: executed.writes,
+        replaced: executed.replaced,
+        tree,
+        items: executed.items,
+        changed_rules: executed.changed_rules,
+        audit_leaves: executed.audit_leaves,
+        outbound: executed.outbound,
+        heads: executed.heads,
+        evicted: executed.evicted,
+        left_out: executed.left_out,
+        quarantines: executed.quarantines,
+        due: executed.due,
+    })
+}
+
+/// The result that a block would have if it were decided.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Simulated {
+    /// The codes of the transactions, in order.
+    pub codes: Vec<Code>,
+    /// The rows that the block would change.
+    pub writes: Writes,
+}
+
+/// Executes a block as a dry run. The dry run uses the same code as [`apply`], but builds neither
+/// the tree nor the decision.
+pub fn simulate(
+    view: &dyn TreeView,
+    chain: &Chain,
+    signatures: &dyn SignatureCheck,
+    parent: &Parent,
+    header: &Header,
+    batches: &[DecodedBatch],
+) -> Result<Simulated, ViewError> {
+    let executed = execute(view, chain, signatures, parent, header, batches)?;
+    let codes = executed.items.iter().filter_map(|item| Code::from_number(item.outcome)).collect();
+    Ok(Simulated { codes, writes: executed.writes })
+}
+
+/// The part of a block's result that consensus needs for the next blocks. [`Applied`] has the same fields.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Outlook {
+    /// The validators of the next epoch, if the block ends its epoch.
+    pub next: Option<ValidatorSet>,
+    /// The quarantines that can still affect leader selection.
+    pub quarantines: Vec<Quarantined>,
+    /// The earliest time at which a rule expires, or at which a review of policies or the agents' clock needs a block.
+    pub due: Option<TimeUs>,
+}
+
+/// Derives the outlook from the rows *after* the block with this header. A node that starts from a snapshot
+/// therefore need not take these values from a peer.
+pub fn outlook(
+    view: &dyn View,
+    chain: &Chain,
+    signatures: &dyn SignatureCheck,
+    header: &Header,
+) -> Result<Outlook, ViewError> {
+    let mut ctx = BlockContext::new(chain, signatures, view, header)?;
+    let present = members::present(&mut ctx)?;
+    Ok(look_ahead(&mut ctx, &present)?.0)
+}
+
+/// Returns the outlook, and the protocol version of the next block.
+fn look_ahead(ctx: &mut BlockContext<'_>, present: &EpochRow) -> Result<(Outlook, u32), ViewError> {
+    let next = members::next_epoch(ctx, present)?;
+    let after = next.as_ref().unwrap_or(present);
+    let protocol = after.protocol;
+    let quarantines = members::prune_and_list_quarantines(ctx, &after.set)?;
+    let due = earliest([due::next(ctx)?, policy_change::next_due(ctx)?, reachability::next_due(ctx)?]);
+    Ok((Outlook { next: next.map(|row| row.set), quarantines, due }, protocol))
+}
+
+/// The result of a block before the Merkle tree is updated.
+struct Executed {
+    items: Vec<DecidedItem>,
+    changed_rules: Vec<ChangedRule>,
+    writes: Writes,
+    replaced: Replaced,
+    next: Option<ValidatorSet>,
+    set_hash: Digest,
+    protocol: u32,
+    next_protocol: u32,
+    history_root: Digest,
+    tx: LogState,
+    audit_log: LogState,
+    outbox: Outbox,
+    audit_leaves: Vec<Vec<u8>>,
+    outbound: Vec<OutboundRow>,
+    heads: OutboxHeads,
+    evicted: u64,
+    left_out: u64,
+    secret: Secret,
+    quarantines: Vec<Quarantined>,
+    due: Option<TimeUs>,
+}
+
+/// Executes a block without savepoints, which would copy each changed row for each transaction. If a transaction fails,
+/// the block runs again with savepoints.
+fn execute(
+    view: &dyn TreeView,
+    chain: &Chain,
+    signatures: &dyn SignatureCheck,
+    parent: &Parent,
+    header: &Header,
+    batches: &[DecodedBatch],
+) -> Result<Executed, ViewError> {
+    let attempt = |has_savepoints| {
+        let mut ctx = BlockContext::new(chain, signatures, view, header)?;
+        ctx.has_savepoints = has_savepoints;
+        execute_in(ctx, view, parent, batches)
+    };
+    match attempt(false) {
+        Err(ViewError::Bound(_)) => attempt(true),
+        done => done,
+    }
+}
+
+fn execute_in(
+    mut ctx: BlockContext<'_>,
+    view: &dyn TreeView,
+    parent: &Parent,
+    batches: &[DecodedBatch],
+) -> Result<Executed, ViewError> {
+    members::check_epoch(&mut ctx)?;
+    ctx.secret = ctx.secret.extend(batches);
+    ctx.state.put(keys::single(Space::Secret), ctx.secret)?;
+    ctx.settled_ms =
+        ctx.state.get::<RecentRoots>(&keys::recent(parent.height))?.map_or(0, |row| row.settled_ms);
+    due::run(&mut ctx)?;
+    reachability::tick(&mut ctx)?;
+    governance::prune(&mut ctx)?;
+    let (items, outcomes) = transaction::execute_all(&mut ctx, view.tree(), batches)?;
+    policy_change::review(&mut ctx)?;
+    rule::report_left_out(&mut ctx);
+    reachability::expire(&mut ctx)?;
+    let evicted = subject_expiry::run(&mut ctx, view)?;
+    subject::publish(&mut ctx);
+    finish(ctx, parent, items, &outcomes, evicted)
+}
+
+fn finish(
+    mut ctx: BlockContext<'_>,
+    parent: &Parent,
+    items: Vec<DecidedItem>,
+    outcomes: &[Outcome<'_>],
+    evicted: u64,
+) -> Result<Executed, ViewError> {
+    let mut logs: Logs = ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.clone();
+    let mut history = frontier(&logs.history)?;
+    let mut audit = frontier(&logs.audit)?;
+    history.append(parent.decision.0.as_bytes());
+    let before = log_state(&audit);
+    let audit_leaves = log_audit(&mut ctx, &mut audit, &mut logs.audit.last);
+    let recent = RecentRoots {
+        height: ctx.height,
+        history_root: history.root(),
+        audit_size: before.size.get(),
+        audit_root: before.root,
+        anchor: ctx.anchor,
+        settled_ms: ctx.settled_ms,
+    };
+    ctx.state.put(keys::recent(ctx.height), recent)?;
+    logs.history = LogRow::of(&history, parent.decision.0)?;
+    logs.audit = LogRow::of(&audit, logs.audit.last)?;
+    ctx.state.put(keys::single(Space::Logs), logs)?;
+
+    let event_at = |index: u32| {
+        let outcome = outcomes.get(index as usize)?;
+        Some((outcome.transaction.event?, outcome.code))
+    };
+    let numbered = outbound::number_leaves(&mut ctx, parent.decision, &event_at)?;
+
+    let present = members::present(&mut ctx)?;
+    let (Outlook { next, quarantines, due }, next_protocol) = look_ahead(&mut ctx, &present)?;
+    let (writes, replaced) = ctx.state.writes(ctx.chain.threads);
+    Ok(Executed {
+        items,
+        changed_rules: ctx.changed_rules,
+        next,
+        set_hash: present.set.hash(),
+        protocol: present.protocol,
+        next_protocol,
+        history_root: history.root(),
+        tx: transaction::tree_of(ctx.chain.threads, outcomes),
+        audit_log: log_state(&audit),
+        outbox: numbered.outbox,
+        audit_leaves,
+        outbound: numbered.rows,
+        heads: numbered.heads,
+        evicted,
+        left_out: ctx.left_out.len() as u64,
+        secret: ctx.secret,
+        quarantines,
+        due,
+        writes,
+        replaced,
+    })
+}
+
+/// Appends the block's audit entries to the hash-chained audit log and queues their records.
+fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) -> Vec<Vec<u8>> {
+    let mut leaves = Vec::with_capacity(ctx.audit.len());
+    for entry in std::mem::take(&mut ctx.audit) {
+        let height = ctx.height;
+        let time_us = ctx.time_us;
+        let nonce = ctx.secret.nonce(Purpose::AuditLeaf, height, log.size());
+        let leaf = AuditLeaf { version: AuditLeaf::VERSION, previous: *last, height, time_us, entry, nonce };
+        ctx.records.push(outbound::audit_record(log.size(), &leaf));
+        let leaf = encode_canonical(&leaf);
+        *last = leaf_hash(&leaf);
+        log.append_hash(*last);
+        leaves.push(leaf);
+    }
+    leaves
+}
+
+fn frontier(row: &LogRow) -> Result<Frontier, ViewError> {
+    row.frontier().ok_or_else(|| ViewError::Fault("the frontier of a log is damaged".into()))
+}
+
+fn log_state(log: &Frontier) -> LogState {
+    LogState { size: Count::new(log.size()), root: log.root() }
+}
+
+fn earliest(times_ms: [Option<u64>; 3]) -> Option<TimeUs> {
+    times_ms.into_iter().flatten().min().map(|ms| TimeUs::new(ms.saturating_mul(1000)))
+}

@@ -1,0 +1,332 @@
+//! The mutable context of the block being executed, and the types that the item handlers share.
+//!
+//! Each item runs atomically: a panic rolls back the item's writes, records and log entries. Only a bug causes a
+//! panic, so a block first runs without savepoints, and starts again with them if an item fails.
+
+pub mod applied;
+pub(crate) mod decoded;
+pub mod outbound;
+pub mod secret;
+pub(crate) mod state;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use cybermesh_model::chain::{Chain, Topic};
+use cybermesh_model::condition::Facts;
+use cybermesh_model::history::ChangedRule;
+use cybermesh_model::in_force::InForce;
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{
+    Administrators, Budget, Conduct, Due, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms,
+    keys,
+};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::{View, ViewError};
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::audit::AuditEntry;
+use cybermesh_proto::consensus::Header;
+use cybermesh_proto::event::{Demand, SignedEvent};
+use cybermesh_proto::genesis::Reach;
+use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::message::pb::event::v1::Tlp;
+use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::wire::{Blob, Text};
+use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, Protocol, TimeUs};
+use secret::{Purpose, Secret};
+use smallvec::SmallVec;
+use state::State;
+
+/// The outcome of an item. An error aborts the block, unless it is a [`ViewError::Bound`].
+pub(crate) type ItemResult = Result<Code, ViewError>;
+
+/// The result of a governance action: `Ok(None)` if it was applied, `Ok(Some(code))` if it was refused.
+pub(crate) type ActionResult = Result<Option<Code>, ViewError>;
+
+/// The key of an outbound record. A tenant with an IPv4 address needs no allocation.
+pub(crate) type RecordKey = SmallVec<[u8; 64]>;
+
+/// An outbound record that has no partition and sequence number yet.
+pub(crate) enum PendingRecord {
+    /// A record with its own content.
+    Inline { topic: Topic, key: RecordKey, value: Vec<u8> },
+    /// A record that describes the transaction at `index` of the block.
+    Item { topic: Topic, index: u32 },
+    /// The dead letter of the event at `index`, which a policy denies.
+    Denial { index: u32, message: String },
+}
+
+/// The registry's entry for an event's producer at the current height.
+#[derive(Clone, Debug)]
+pub(crate) struct Producer {
+    pub(crate) kid: Kid,
+    pub(crate) tenant: Text<64>,
+    pub(crate) demand: Demand,
+    pub(crate) standing_bp: u16,
+    pub(crate) reach: Reach,
+    pub(crate) owner: Text<64>,
+    pub(crate) conduct_key: Key,
+    groups: Groups,
+}
+
+impl Producer {
+    pub(crate) fn new(kid: Kid, row: &KeyRow, terms: &Terms) -> Self {
+        let Terms { demand, standing_bp, reach, .. } = *terms;
+        let (tenant, owner) = (row.tenant.clone(), row.subject.clone());
+        let conduct_key = keys::conduct(ProducerId { tenant: tenant.as_str(), kid });
+        Self { kid, tenant, demand, standing_bp, reach, owner, conduct_key, groups: terms.groups.clone() }
+    }
+
+    pub(crate) fn facts<'a>(&'a self, signed: &'a SignedEvent, subject: Option<&'a Subject>) -> Facts<'a> {
+        Facts::new(signed.event(), subject, self.owner.as_str(), &self.groups, self.standing_bp)
+    }
+
+    pub(crate) fn id(&self) -> ProducerId<'_> {
+        ProducerId { tenant: self.tenant.as_str(), kid: self.kid }
+    }
+}
+
+/// The event being executed, with its validated subject.
+pub(crate) struct EventContext<'e> {
+    pub(crate) signed: &'e SignedEvent,
+    pub(crate) id: ItemId,
+    pub(crate) subject: &'e Subject,
+    pub(crate) producer: &'e Producer,
+    /// The event's own time, but no later than now.
+    pub(crate) at_ms: u64,
+}
+
+impl EventContext<'_> {
+    /// Returns whether the event must not reach other tenants, not even as an offer.
+    pub(crate) fn is_restricted(&self) -> bool {
+        let event = self.signed.event();
+        event.clearance > 0 || event.tlp() > Tlp::Green
+    }
+}
+
+/// The state and the pending output of the block being executed.
+pub(crate) struct BlockContext<'a> {
+    pub(crate) chain: &'a Chain,
+    pub(crate) signatures: &'a dyn SignatureCheck,
+    pub(crate) state: State<'a>,
+    pub(crate) epoch: Epoch,
+    /// The rules and limits of the block's epoch.
+    pub(crate) protocol: &'static Protocol,
+    pub(crate) height: Height,
+    pub(crate) anchor: Height,
+    pub(crate) time_us: TimeUs,
+    pub(crate) now_ms: u64,
+    pub(crate) parameters: Parameters,
+    /// The secret, which includes the items of this block.
+    pub(crate) secret: Secret,
+    /// The time up to which all expired rules have been lifted.
+    pub(crate) settled_ms: u64,
+    /// The index in the block of the transaction being executed.
+    pub(crate) index: u32,
+    /// Whether each item gets a savepoint.
+    pub(crate) has_savepoints: bool,
+    pub(crate) records: Vec<PendingRecord>,
+    pub(crate) audit: Vec<AuditEntry>,
+    pub(crate) changed_rules: Vec<ChangedRule>,
+    /// The scopes and subjects of the automatic rules that their tenant's limit prevented.
+    pub(crate) left_out: BTreeSet<(Text<64>, Subject)>,
+    /// The policies of the tenants that this block has needed so far.
+    in_force: BTreeMap<String, Arc<InForce>>,
+}
+
+std::thread_local! {
+    static EXECUTING_ITEM: core::cell::Cell<bool> = const { core::cell::Cell::new(false) };
+}
+
+/// Returns whether this thread is executing an item. The executor catches a panic there and reports
+/// `executor_fault`, so a panic hook must call this function before it aborts the process.
+#[must_use]
+pub fn is_executing_item() -> bool {
+    EXECUTING_ITEM.get()
+}
+
+impl<'a> BlockContext<'a> {
+    /// Creates the context for the block with this header.
+    pub(crate) fn new(
+        chain: &'a Chain,
+        signatures: &'a dyn SignatureCheck,
+        view: &'a dyn View,
+        header: &Header,
+    ) -> Result<Self, ViewError> {
+        let mut state = State::new(view);
+        let protocol = protocol_of(&mut state, chain, header.epoch)?;
+        Ok(Self {
+            epoch: header.epoch,
+            protocol,
+            height: header.height,
+            anchor: header.anchor_height,
+            time_us: header.time_us,
+            now_ms: header.time_us.get() / 1000,
+            ..Self::of_state(chain, signatures, state)?
+        })
+    }
+
+    /// Creates a context at height 0 and time 0, with the newest released rules.
+    pub(crate) fn of_state(
+        chain: &'a Chain,
+        signatures: &'a dyn SignatureCheck,
+        mut state: State<'a>,
+    ) -> Result<Self, ViewError> {
+        let parameters = state.parameters()?;
+        let secret = *state.get_required(&keys::single(Space::Secret))?;
+        Ok(Self {
+            chain,
+            signatures,
+            state,
+            epoch: Epoch::ZERO,
+            protocol: &Protocol::RELEASED,
+            height: Height::ZERO,
+            anchor: Height::ZERO,
+            time_us: TimeUs::ZERO,
+            now_ms: 0,
+            parameters,
+            secret,
+            settled_ms: 0,
+            index: 0,
+            has_savepoints: true,
+            records: Vec::new(),
+            audit: Vec::new(),
+            changed_rules: Vec::new(),
+            left_out: BTreeSet::new(),
+            in_force: BTreeMap::new(),
+        })
+    }
+
+    /// Returns the policies that apply to a tenant, or those of `*` alone.
+    pub(crate) fn in_force(&mut self, tenant: &str) -> Result<Arc<InForce>, ViewError> {
+        if let Some(known) = self.in_force.get(tenant) {
+            return Ok(Arc::clone(known));
+        }
+        let mut rows = vec![self.state.get_or_default::<Policies>(&keys::single(Space::Policies))?];
+        if tenant != ALL_TENANTS {
+            rows.push(self.state.get_or_default(&keys::subtree(Space::Policies, tenant))?);
+        }
+        let in_force = Arc::new(InForce::new(rows));
+        self.in_force.insert(tenant.into(), Arc::clone(&in_force));
+        Ok(in_force)
+    }
+
+    /// Returns the track record of a key.
+    pub(crate) fn conduct(&mut self, producer: &Producer) -> Result<Conduct, ViewError> {
+        self.state.get_or_default(&producer.conduct_key)
+    }
+
+    /// Returns the priority of the rules that no operator has requested.
+    pub(crate) fn automatic_priority(&self) -> Result<u16, ViewError> {
+        u16::try_from(self.parameters.automatic_priority).map_err(|_| ViewError::Bound("a priority"))
+    }
+
+    /// Returns how much of a budget is used.
+    pub(crate) fn spent(&mut self, budget: &[u8]) -> Result<u64, ViewError> {
+        Ok(self.state.get_or_default::<Budget>(budget)?.sum(self.now_ms))
+    }
+
+    /// Adds 1 to a budget.
+    pub(crate) fn spend(&mut self, key: Key) -> Result<(), ViewError> {
+        let mut budget: Budget = self.state.get_or_default(&key)?;
+        let before_ms = budget.end_ms();
+        budget.add(self.now_ms, self.now_ms);
+        self.move_due(&key, before_ms, budget.end_ms())?;
+        self.state.put(key, budget)
+    }
+
+    /// Moves the expiry of the row under `key` from one time to another. A new row has no `from_ms`, and a deleted one no `to_ms`.
+    pub(crate) fn move_due(
+        &mut self,
+        key: &[u8],
+        from_ms: Option<u64>,
+        to_ms: Option<u64>,
+    ) -> Result<(), ViewError> {
+        if let Some(at_ms) = from_ms {
+            self.state.delete::<Due>(keys::due(at_ms, key))?;
+        }
+        let Some(at_ms) = to_ms else { return Ok(()) };
+        let due = Due { at_ms, key: Blob::new(key.to_vec()).ok_or(ViewError::Bound("an expiring key"))? };
+        self.state.put(keys::due(at_ms, key), due)
+    }
+
+    /// Makes [`Self::in_force`] read the rows again.
+    pub(crate) fn forget_policies(&mut self) {
+        self.in_force.clear();
+    }
+
+    /// Runs `work` for one item. If `work` panics or breaks a bound, its changes are rolled back and the result
+    /// is `None`. Without savepoints, the result is [`ViewError::Bound`], and the context must be dropped.
+    pub(crate) fn run_atomically<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, ViewError>,
+    ) -> Result<Option<T>, ViewError> {
+        if self.has_savepoints {
+            self.state.begin();
+        }
+        let records = self.records.len();
+        let audit = self.audit.len();
+        let changed_rules = self.changed_rules.len();
+        EXECUTING_ITEM.set(true);
+        let done = catch_unwind(AssertUnwindSafe(|| work(self)));
+        EXECUTING_ITEM.set(false);
+        match done {
+            Ok(Err(ViewError::Bound(_))) | Err(_) => {}
+            Ok(done) => return done.map(Some),
+        }
+        if !self.has_savepoints {
+            return Err(ViewError::Bound("an item without a savepoint"));
+        }
+        self.state.roll_back();
+        self.records.truncate(records);
+        self.audit.truncate(audit);
+        self.changed_rules.truncate(changed_rules);
+        self.forget_policies();
+        self.parameters = self.state.parameters()?;
+        Ok(None)
+    }
+
+    /// Returns the nonce for the next record of this block.
+    pub(crate) fn record_nonce(&self) -> Vec<u8> {
+        self.secret.nonce(Purpose::Record, self.height, self.records.len() as u64).0.to_vec()
+    }
+
+    /// Returns the current administrators, including a change made earlier in this block.
+    pub(crate) fn administrators(&mut self) -> Result<Administrators, ViewError> {
+        let found = administrators_at(self.state.view, self.height)?;
+        // The view does not contain the changes of this block yet.
+        let key = keys::administrators(self.height);
+        let fresh = self.state.get::<Administrators>(&key)?.cloned();
+        fresh.or(found).ok_or_else(|| ViewError::Fault("the state has no administrators".into()))
+    }
+}
+
+/// Returns the table of an epoch. The call fails unless the epoch has begun and the program supports its version.
+fn protocol_of(state: &mut State<'_>, chain: &Chain, epoch: Epoch) -> Result<&'static Protocol, ViewError> {
+    let version = state.get::<EpochRow>(&keys::epoch(epoch))?.ok_or_else(|| not_current(epoch))?.protocol;
+    let supported = chain.supported;
+    match Protocol::of(if planted(Fault::RuleFromBuild) { supported.max } else { version }) {
+        Some(table) if supported.contains(version) => Ok(table),
+        _ => Err(ViewError::Fault(format!(
+            "epoch {epoch} has protocol version {version}, but this program supports {supported}"
+        ))),
+    }
+}
+
+/// Returns the fault for a block whose epoch has not begun, or is over.
+pub(crate) fn not_current(epoch: Epoch) -> ViewError {
+    ViewError::Fault(format!("the block's epoch {epoch} is not the current epoch of the state"))
+}
+
+/// Returns the administrators in force after `height`.
+pub fn administrators_at(view: &dyn View, height: Height) -> Result<Option<Administrators>, ViewError> {
+    // The scan is short: the number of sets is limited, and obsolete sets are pruned.
+    let (mut from, below) = keys::below(Space::Administrators, Some(height.next().get()));
+    let mut newest = None;
+    while let Some((key, value)) = view.first(&from, &below)? {
+        newest = Some(cybermesh_model::rows::decode(&key, &value)?);
+        from = keys::successor(&key);
+    }
+    Ok(newest)
+}

@@ -1,0 +1,438 @@
+//! Builds the outbound records of a block and assigns their partitions and gapless sequence numbers.
+//!
+//! Each record is a leaf of the block's outbox tree. A record about an event is stored as a reference, and
+//! [`OutboundRow::leaf`] rebuilds it from the event and its outcome. An event's bytes and its bundle's signatures are
+//! therefore stored only once.
+
+use cybermesh_model::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{AgentRow, Heads, Logs, Origin, RuleRow, Space, Watch, keys};
+use cybermesh_model::score::SubjectRow;
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::{View, ViewError};
+use cybermesh_proto::audit::{AuditLeaf, Reachability};
+use cybermesh_proto::consensus::{Outbox, OutboxHeads, TopicHeads};
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::merkle::{leaf_hash, root_of};
+use cybermesh_proto::message::pb::control::v1 as pb;
+use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::state_proof::DELETED;
+use cybermesh_proto::wire::{List, encode_canonical};
+use cybermesh_proto::{Code, Count, DecisionHash, Digest, Epoch, ItemId};
+use prost::Message as _;
+
+use super::applied::{OutboundBody, OutboundRow};
+use super::decoded::{DecodedEvent, subject_of};
+use super::state::State;
+use super::{BlockContext, PendingRecord, RecordKey};
+use crate::parallel;
+
+/// The protobuf header of a leaf's last field, `event`, with the 32 bytes of an id.
+const EVENT_ID_HEADER: [u8; 2] = [(6 << 3) | 2, 32];
+
+/// The topic's name.
+#[must_use]
+pub fn name(topic: u16) -> &'static str {
+    TOPICS.get(usize::from(topic)).copied().unwrap_or_default()
+}
+
+/// The partition of a key.
+#[must_use]
+pub fn partition(key: &[u8], partitions: u32) -> u32 {
+    // This shortcut saves a hash for each event.
+    if partitions <= 1 {
+        return 0;
+    }
+    let hash = sha256(&[key]);
+    let head = hash.as_bytes().iter().take(8).fold(0_u64, |sum, byte| (sum << 8) | u64::from(*byte));
+    head.checked_rem(partitions.into()).and_then(|rest| u32::try_from(rest).ok()).unwrap_or_default()
+}
+
+/// Returns the leaf about an event, without its partition, its number and the message of a denial.
+#[must_use]
+pub fn leaf_of_event(topic: u16, event: &SignedEvent, outcome: u16, decided_at_ms: u64) -> Option<pb::Leaf> {
+    let body = OutboundBody::Item { index: 0, message: String::new() };
+    OutboundRow { topic, partition: 0, seq: 0, leaf_hash: Digest::ZERO, body }.leaf(
+        event,
+        outcome,
+        decided_at_ms,
+    )
+}
+
+impl OutboundRow {
+    /// Rebuilds the leaf from the event of the transaction to which the row refers. Returns `None` for an inline row.
+    #[must_use]
+    pub fn leaf(&self, signed: &SignedEvent, outcome: u16, decided_at_ms: u64) -> Option<pb::Leaf> {
+        let OutboundBody::Item { message, .. } = &self.body else { return None };
+        let subject = subject_of(signed);
+        let code = Code::from_number(outcome)?;
+        let mut writer = LeafWriter::default();
+        writer.write(self, DecodedEvent { signed, subject: subject.as_ref() }, code, decided_at_ms, message);
+        if has_event(self, code) {
+            writer.leaf.event = signed.event_bytes().to_vec().into();
+        }
+        Some(writer.leaf)
+    }
+}
+
+/// Returns whether a row's leaf has the field `event`.
+fn has_event(row: &OutboundRow, code: Code) -> bool {
+    row.topic == Topic::Events as u16 && code.is_applied()
+}
+
+/// Builds leaves about events. Each leaf reuses the buffers of the previous one.
+#[derive(Default)]
+struct LeafWriter {
+    leaf: pb::Leaf,
+    record: pb::EventRecord,
+    encoded: Vec<u8>,
+}
+
+impl LeafWriter {
+    /// Fills all fields of the leaf but `event`.
+    fn write(&mut self, row: &OutboundRow, event: DecodedEvent<'_>, code: Code, at_ms: u64, message: &str) {
+        let Self { leaf, record, .. } = self;
+        name(row.topic).clone_into(&mut leaf.topic);
+        (leaf.partition, leaf.seq) = (row.partition, row.seq);
+        key_of_event(event).as_slice().clone_into(&mut leaf.key);
+        leaf.value.clear();
+        let id = || event.signed.id().0.as_bytes().to_vec();
+        let outcome = code.number().into();
+        if row.topic == Topic::Events as u16 {
+            fill_event_record(record, event, code, at_ms);
+            record.encode_raw(&mut leaf.value);
+        } else if row.topic == Topic::Dlq as u16 {
+            let original = event.signed.encode();
+            pb::DeadLetter {
+                event_id: id(),
+                outcome,
+                decided_at_ms: at_ms,
+                original,
+                message: message.into(),
+            }
+            .encode_raw(&mut leaf.value);
+        } else {
+            pb::EvidenceRecord { item_id: id(), outcome, event: event.signed.encode(), ..Default::default() }
+                .encode_raw(&mut leaf.value);
+        }
+    }
+
+    /// Returns what [`outbox_leaf_hash`](cybermesh_proto::message::outbox_leaf_hash) returns for a row's leaf, without a
+    /// pass over the payload.
+    fn hash(&mut self, row: &OutboundRow, events: &EventAt<'_, '_>, now_ms: u64) -> Option<Digest> {
+        let (index, message) = match &row.body {
+            OutboundBody::Inline(leaf) => return Some(leaf_hash(leaf)),
+            OutboundBody::Item { index, message } => (*index, message),
+        };
+        let (event, code) = events(index)?;
+        self.write(row, event, code, now_ms, message);
+        self.encoded.clear();
+        self.leaf.encode_raw(&mut self.encoded);
+        if has_event(row, code) {
+            self.encoded.extend_from_slice(&EVENT_ID_HEADER);
+            self.encoded.extend_from_slice(event.signed.id().0.as_bytes());
+        }
+        Some(leaf_hash(&self.encoded))
+    }
+}
+
+fn fill_event_record(record: &mut pb::EventRecord, decoded: DecodedEvent<'_>, code: Code, at_ms: u64) {
+    let DecodedEvent { signed, subject } = decoded;
+    signed.id().0.as_bytes().as_slice().clone_into(&mut record.event_id);
+    signed.nonce().as_slice().clone_into(&mut record.nonce);
+    (record.outcome, record.decided_at_ms) = (code.number().into(), at_ms);
+    match subject {
+        Some(Subject { kind, value }) if code.is_applied() => {
+            fill_subject(&mut record.subject, kind.as_str(), value.as_str());
+        }
+        _ => record.subject = None,
+    }
+    let event = signed.event();
+    let mark = signed.migrated().filter(|_| code.is_applied());
+    record.migration = mark.map(|_| pb::Migration {
+        schema_version: event.schema_version,
+        labels: event.labels.clone(),
+        payload: event.payload.to_vec(),
+    });
+    record.migrated_by = mark.map(|mark| mark.operator.0.as_bytes().to_vec()).unwrap_or_default();
+}
+
+fn fill_subject(field: &mut Option<pb::Subject>, kind: &str, value: &str) {
+    let subject = field.get_or_insert_default();
+    kind.clone_into(&mut subject.kind);
+    value.clone_into(&mut subject.value);
+}
+
+fn key(tenant: &str, entity: &str) -> RecordKey {
+    let mut key = RecordKey::from_slice(tenant.as_bytes());
+    key.push(0);
+    key.extend_from_slice(entity.as_bytes());
+    key
+}
+
+fn key_of_event(DecodedEvent { signed, subject }: DecodedEvent<'_>) -> RecordKey {
+    let event = signed.event();
+    key(&event.tenant, subject.map_or(event.entity_value.as_str(), |subject| subject.value.as_str()))
+}
+
+/// Queues the record of a validator's proven offense.
+pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8], validator: &str) {
+    let record = pb::EvidenceRecord {
+        item_id: id.0.as_bytes().to_vec(),
+        outcome: Code::EvidenceApplied.number().into(),
+        event: Vec::new(),
+        offense: item.to_vec(),
+        validator: validator.into(),
+    };
+    let key = key("", validator);
+    let value = record.encode_to_vec();
+    ctx.records.push(PendingRecord::Inline { topic: Topic::Evidence, key, value });
+}
+
+/// Queues the record of a created or lifted rule.
+pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, ending: pb::RuleEnding) {
+    let lifted = ending != pb::RuleEnding::Unspecified;
+    let record = pb::RuleRecord {
+        subject: Some(pb::Subject {
+            kind: row.subject.kind.as_str().into(),
+            value: row.subject.value.as_str().into(),
+        }),
+        action: u8::from(row.action).into(),
+        scope: row.scope.as_str().into(),
+        origin: u8::from(row.origin).into(),
+        lifted,
+        ending: ending.into(),
+        priority: row.priority.into(),
+        made_at_ms: row.made_ms,
+        expires_at_ms: row.expires_ms,
+        reason: String::from_utf8_lossy(row.reason.as_slice()).into_owned(),
+        cause: row.cause.as_ref().map(Into::into),
+        rests_on: row.rests_on.iter().map(|event| event.0.as_bytes().to_vec()).collect(),
+        list: row.list.as_ref().map(ToString::to_string).unwrap_or_default(),
+        row_key: row.key(),
+        row_value: if lifted { DELETED.to_vec() } else { encode_canonical(row) },
+        nonce: ctx.record_nonce(),
+    };
+    // Every tenant sees which partitions grow. The hashes of one subject with 16 receivers would give the subject away.
+    let subject = if row.origin == Origin::Shared { "" } else { row.subject.value.as_str() };
+    let key = key(row.scope.as_str(), subject);
+    let value = record.encode_to_vec();
+    ctx.records.push(PendingRecord::Inline { topic: Topic::Policy, key, value });
+}
+
+/// Queues the record of an agent whose reachability has changed from `from`.
+pub(crate) fn emit_agent(
+    ctx: &mut BlockContext<'_>,
+    watch: &Watch,
+    from: Reachability,
+    agent: Option<&AgentRow>,
+) {
+    let path = watch.path.as_str();
+    let (row_key, row_value) = match (agent, from, watch.reachability) {
+        (Some(agent), Reachability::Absent, _) => {
+            (keys::peer(&agent.ticket, path), encode_canonical(&agent.peer))
+        }
+        (Some(agent), _, Reachability::Absent) => (keys::peer(&agent.ticket, path), DELETED.to_vec()),
+        _ => Default::default(),
+    };
+    let record = pb::AgentRecord {
+        agent: path.into(),
+        from: u8::from(from).into(),
+        to: u8::from(watch.reachability).into(),
+        is_source: agent.is_none(),
+        at_ms: ctx.now_ms,
+        row_key,
+        row_value,
+        nonce: ctx.record_nonce(),
+    };
+    let key = key(tenant_of(path), path);
+    ctx.records.push(PendingRecord::Inline { topic: Topic::Agents, key, value: record.encode_to_vec() });
+}
+
+/// Returns the record with a newly published score and its projected decay. `message` only lends its buffers.
+pub(crate) fn reputation_record(
+    message: &mut pb::Reputation,
+    row_key: &[u8],
+    row: &SubjectRow,
+    parameters: &Parameters,
+    nonce: &[u8],
+) -> Option<PendingRecord> {
+    let [scope, kind, value] = keys::parts_of_score(row_key)?;
+    let score = row.score(row.published.at_ms, parameters);
+    fill_subject(&mut message.subject, kind, value);
+    message.score_bp = score.bp.into();
+    message.at_ms = row.published.at_ms;
+    message.producers = score.producers.into();
+    message.half_life_ms = parameters.half_life_ms;
+    message.fading_bp.clear();
+    message.fading_bp.extend(row.published.scores.iter().skip(1).map(|score| u32::from(*score)));
+    scope.clone_into(&mut message.scope);
+    nonce.clone_into(&mut message.nonce);
+    Some(PendingRecord::Inline {
+        topic: Topic::Reputation,
+        key: key(scope, value),
+        value: message.encode_to_vec(),
+    })
+}
+
+/// Returns the outbound record for an audit leaf.
+pub(crate) fn audit_record(index: u64, leaf: &AuditLeaf) -> PendingRecord {
+    let (kind, facts) = leaf.entry.facts();
+    let at_ms = leaf.time_us.get() / 1000;
+    let value = pb::AuditRecord { index, leaf: encode_canonical(leaf), at_ms, kind: kind.into(), facts }
+        .encode_to_vec();
+    PendingRecord::Inline { topic: Topic::Audit, key: key("", ""), value }
+}
+
+/// The outbound leaves of a block, numbered.
+pub(crate) struct NumberedLeaves {
+    pub(crate) rows: Vec<OutboundRow>,
+    pub(crate) outbox: Outbox,
+    pub(crate) heads: OutboxHeads,
+}
+
+/// Returns the event and the outcome of the transaction at an index of the block.
+pub(crate) type EventAt<'f, 'e> = dyn Fn(u32) -> Option<(DecodedEvent<'e>, Code)> + Sync + 'f;
+
+/// Assigns each of the block's records its partition and sequence number, and computes the outbox root.
+pub(crate) fn number_leaves(
+    ctx: &mut BlockContext<'_>,
+    parent: DecisionHash,
+    events: &EventAt<'_, '_>,
+) -> Result<NumberedLeaves, ViewError> {
+    let (chain, epoch, now_ms) = (ctx.chain, ctx.epoch, ctx.now_ms);
+    let lost = || ViewError::Fault("an outbound record refers to an unknown item or partition".into());
+    let mut heads = read_heads(chain, &mut ctx.state)?;
+    let mut rows = Vec::with_capacity(ctx.records.len());
+    let mut leaf = pb::Leaf::default();
+    for record in std::mem::take(&mut ctx.records) {
+        rows.push(number(chain, &mut heads, record, events, &mut leaf).ok_or_else(lost)?);
+    }
+    let hashes = parallel::map(chain.threads, &rows, &|rows| {
+        let mut writer = LeafWriter::default();
+        rows.iter().map(|row| writer.hash(row, events, now_ms)).collect()
+    });
+    let hashes: Vec<_> = hashes.into_iter().collect::<Option<_>>().ok_or_else(lost)?;
+    for (row, hash) in rows.iter_mut().zip(&hashes) {
+        row.leaf_hash = *hash;
+    }
+    write_heads(&mut ctx.state, &heads)?;
+    let (commits, previous) = advance_commits(&mut ctx.state, parent, !rows.is_empty())?;
+    let count = Count::new(u64::try_from(rows.len()).unwrap_or(u64::MAX));
+    let heads = all_heads(&heads, commits, epoch)?;
+    let outbox = Outbox { count, root: root_of(&hashes), heads_hash: heads.hash(), previous };
+    Ok(NumberedLeaves { rows, outbox, heads })
+}
+
+/// Returns the row of a record, still without its hash. `leaf` only lends its buffers.
+fn number(
+    chain: &Chain,
+    heads: &mut TopicSeqs,
+    record: PendingRecord,
+    events: &EventAt<'_, '_>,
+    leaf: &mut pb::Leaf,
+) -> Option<OutboundRow> {
+    let mut next = |topic: Topic, key: &[u8]| {
+        let partition = partition(key, chain.partitions(topic as u16));
+        Some((topic as u16, partition, next_seq(heads, topic as u16, partition)?))
+    };
+    let (topic, index, message) = match record {
+        PendingRecord::Item { topic, index } => (topic, index, String::new()),
+        PendingRecord::Denial { index, message } => (Topic::Dlq, index, message),
+        PendingRecord::Inline { topic, key, value } => {
+            let (topic, partition, seq) = next(topic, &key)?;
+            name(topic).clone_into(&mut leaf.topic);
+            key.as_slice().clone_into(&mut leaf.key);
+            (leaf.partition, leaf.seq, leaf.value) = (partition, seq, value);
+            let body = OutboundBody::Inline(leaf.encode_to_vec());
+            return Some(OutboundRow { topic, partition, seq, leaf_hash: Digest::ZERO, body });
+        }
+    };
+    let (topic, partition, seq) = next(topic, &key_of_event(events(index)?.0))?;
+    Some(OutboundRow {
+        topic,
+        partition,
+        seq,
+        leaf_hash: Digest::ZERO,
+        body: OutboundBody::Item { index, message },
+    })
+}
+
+/// Returns the newest sequence number of every partition. A decision's `heads_hash` covers these heads.
+pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
+    let state = &mut State::new(view);
+    let heads = read_heads(chain, state)?;
+    let commits = state.get_required::<Logs>(&keys::single(Space::Logs))?.commits;
+    all_heads(&heads, commits, epoch)
+}
+
+/// Returns the number of commits records up to the decision with these heads.
+#[must_use]
+pub fn commits(heads: &OutboxHeads) -> u64 {
+    let commits = heads.0.iter().find(|heads| heads.topic == COMMITS);
+    commits.and_then(|heads| heads.seqs.first()).map_or(0, |seq| seq.get())
+}
+
+type TopicSeqs = Vec<(u16, Vec<u64>)>;
+
+fn read_heads(chain: &Chain, state: &mut State<'_>) -> Result<TopicSeqs, ViewError> {
+    let mut heads = Vec::with_capacity(Topic::ALL.len());
+    for topic in Topic::ALL.map(|topic| topic as u16) {
+        let row: Heads = state.get_or_default(&keys::by_topic(Space::Heads, topic))?;
+        let mut seqs = row.seqs.into_vec();
+        seqs.resize(usize::try_from(chain.partitions(topic)).unwrap_or(1), 0);
+        heads.push((topic, seqs));
+    }
+    Ok(heads)
+}
+
+fn next_seq(heads: &mut TopicSeqs, topic: u16, partition: u32) -> Option<u64> {
+    let (_, seqs) = heads.iter_mut().find(|(one, _)| *one == topic)?;
+    let seq = seqs.get_mut(usize::try_from(partition).ok()?)?;
+    *seq = seq.saturating_add(1);
+    Some(*seq)
+}
+
+fn write_heads(state: &mut State<'_>, heads: &TopicSeqs) -> Result<(), ViewError> {
+    for (topic, seqs) in heads {
+        let seqs = by_partition(seqs.clone())?;
+        state.put(keys::by_topic(Space::Heads, *topic), Heads { seqs })?;
+    }
+    Ok(())
+}
+
+/// Advances `control.commits.v1` if the block has any record. Returns the head of that topic, and the hash of
+/// the newest earlier decision with records.
+fn advance_commits(
+    state: &mut State<'_>,
+    parent: DecisionHash,
+    sends: bool,
+) -> Result<(u64, DecisionHash), ViewError> {
+    let key = keys::single(Space::Logs);
+    let mut logs: Logs = state.get_or_default(&key)?;
+    logs.commits = logs.commits.saturating_add(sends.into());
+    let commits = logs.commits;
+    let previous = logs.last_commit.unwrap_or(parent);
+    logs.last_commit = if sends { None } else { Some(previous) };
+    state.put(key, logs)?;
+    Ok((commits, previous))
+}
+
+fn all_heads(heads: &TopicSeqs, commits: u64, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
+    let mut all = vec![
+        TopicHeads { topic: COMMITS, seqs: List::from([Count::new(commits)]) },
+        TopicHeads { topic: EPOCHS, seqs: List::from([Count::new(epoch.get())]) },
+    ];
+    for (topic, seqs) in heads {
+        let seqs = by_partition(seqs.iter().copied().map(Count::new).collect())?;
+        all.push(TopicHeads { topic: *topic, seqs });
+    }
+    all.sort_by_key(|heads| heads.topic);
+    List::new(all).map(OutboxHeads).ok_or(ViewError::Bound("the outbound topics"))
+}
+
+/// Wraps a topic's values, one for each partition.
+fn by_partition<T, const MAX: usize>(values: Vec<T>) -> Result<List<T, MAX>, ViewError> {
+    List::new(values).ok_or(ViewError::Bound("a topic's partitions"))
+}

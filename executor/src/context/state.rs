@@ -1,0 +1,423 @@
+//! The write buffer of a block, layered over the state after the previous block.
+//!
+//! Each row is read and decoded once, and encoded once at the end of the block. After a savepoint, an undo log
+//! can roll back the changes of an item that panics. Without one, a row changes in place and is never copied.
+
+use std::collections::BTreeMap;
+
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{
+    Activity, Administrators, AgentClock, AgentDue, AgentRow, Budget, Chunk, Conduct, Due, EpochRow, Heads,
+    Key, KeyListRow, KeyPart, KeyRow, Logs, Marker, Marks, Offense, Offer, Peer, PendingRule, Policies,
+    PrincipalRow, RecentRoots, Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row,
+    RuleCounts, RuleRow, ScopeRow, SeenTransaction, SourceCount, SourceRow, Stream, Tenant, TicketRow, Usage,
+    ValidatorQuarantine, decode, keys,
+};
+use cybermesh_model::score::SubjectRow;
+use cybermesh_model::view::{Replaced, View, ViewError, Writes};
+use cybermesh_proto::reader::Reader;
+use cybermesh_proto::wire::{Wire, encode_canonical};
+
+use super::secret::Secret;
+use crate::parallel;
+
+macro_rules! state {
+    ($($field:ident: $row:ty,)+) => {
+        /// The buffered rows, in one table for each row type.
+        pub(crate) struct State<'v> {
+            pub(crate) view: &'v dyn View,
+            $(pub(crate) $field: Table<$row>,)+
+        }
+
+        impl<'v> State<'v> {
+            /// Creates an empty buffer over `view`.
+            pub(crate) fn new(view: &'v dyn View) -> Self {
+                Self { view, $($field: Table::default(),)+ }
+            }
+
+            /// Sets the savepoint for [`Self::roll_back`].
+            pub(crate) fn begin(&mut self) {
+                $(self.$field.begin();)+
+            }
+
+            /// Undoes all changes since [`Self::begin`].
+            pub(crate) fn roll_back(&mut self) {
+                $(self.$field.roll_back();)+
+            }
+
+            /// Forgets the absent rows, and counts the others. The view must be empty, or deleted rows would return.
+            pub(crate) fn compact(&mut self) -> usize {
+                [$(self.$field.compact(),)+].into_iter().sum()
+            }
+
+            /// Returns the changed rows, sorted by key, and their values before the block.
+            pub(crate) fn writes(self, threads: usize) -> (Writes, Replaced) {
+                let mut out = Vec::new();
+                $(self.$field.writes(threads, &mut out);)+
+                out.sort();
+                out.into_iter().map(|(key, value, stored)| ((key, value), stored)).unzip()
+            }
+        }
+
+        $(impl HasTable<$row> for State<'_> {
+            fn table(&mut self) -> (&dyn View, &mut Table<$row>) {
+                (self.view, &mut self.$field)
+            }
+        })+
+    };
+}
+
+/// Selects the table of a row type.
+pub(crate) trait HasTable<R> {
+    fn table(&mut self) -> (&dyn View, &mut Table<R>);
+}
+
+state! {
+    parameters: Parameters,
+    epochs: EpochRow,
+    administrators: Administrators,
+    keys: KeyRow,
+    key_lists: KeyListRow,
+    key_parts: KeyPart,
+    conduct: Conduct,
+    streams: Stream,
+    chunks: Chunk,
+    subjects: SubjectRow,
+    rules: RuleRow,
+    due: Due,
+    quarantines: ValidatorQuarantine,
+    offenses: Offense,
+    seen: SeenTransaction,
+    redriven: Redriven,
+    heads: Heads,
+    logs: Logs,
+    recent: RecentRoots,
+    reported: Reported,
+    marks: Marks,
+    roles: RoleRow,
+    principals: PrincipalRow,
+    rights_revision: RightsRevision,
+    tenants: Tenant,
+    rule_counts: RuleCounts,
+    secret: Secret,
+    scopes: ScopeRow,
+    tickets: TicketRow,
+    agents: AgentRow,
+    peers: Peer,
+    sources: SourceRow,
+    source_counts: SourceCount,
+    agent_due: AgentDue,
+    agent_clock: AgentClock,
+    policies: Policies,
+    revisions: Revision,
+    activity: Activity,
+    usage: Usage,
+    pending: PendingRule,
+    markers: Marker,
+    budgets: Budget,
+    offers: Offer,
+    review: Review,
+    readers: Reader,
+}
+
+impl State<'_> {
+    /// Returns the row under a key.
+    pub(crate) fn get<R: Row>(&mut self, key: &[u8]) -> Result<Option<&R>, ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let (view, table) = self.table();
+        table.get(view, key)
+    }
+
+    /// Loads the row under a key, and returns its place in the row's table.
+    pub(crate) fn place<R: Row>(&mut self, key: &[u8]) -> Result<Place, ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let (view, table) = self.table();
+        table.slot_index(view, key).map(Place)
+    }
+
+    /// Returns the row under a key, or the default row.
+    pub(crate) fn get_or_default<R: Row + Default>(&mut self, key: &[u8]) -> Result<R, ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        Ok(self.get(key)?.cloned().unwrap_or_default())
+    }
+
+    /// Returns the row under a key, or an error if the row is missing.
+    pub(crate) fn get_required<R: Row>(&mut self, key: &[u8]) -> Result<&R, ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let missing = || ViewError::Fault(format!("the state has no {}", <R as Wire>::NAME));
+        self.get(key)?.ok_or_else(missing)
+    }
+
+    /// Writes a row.
+    pub(crate) fn put<R: Row>(&mut self, key: Key, row: R) -> Result<(), ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let (view, table) = self.table();
+        table.put(view, &key, Some(row))
+    }
+
+    /// Changes a row, or the default row.
+    pub(crate) fn update<R: Row + Default>(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(&mut R),
+    ) -> Result<(), ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let place = self.place(key)?;
+        self.table().1.update(place, change);
+        Ok(())
+    }
+
+    /// Deletes a row.
+    pub(crate) fn delete<R: Row>(&mut self, key: Key) -> Result<(), ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let (view, table) = self.table();
+        table.put(view, &key, None)
+    }
+
+    /// The key of the first row in a range.
+    pub(crate) fn first<R: Row>(&mut self, (from, below): (&[u8], &[u8])) -> Result<Option<Key>, ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let (view, table) = self.table();
+        table.first(view, from, below)
+    }
+
+    /// Returns the first key in a range that must have one, and the number with which that key ends.
+    pub(crate) fn first_numbered<R: Row>(&mut self, from: Key, below: &[u8]) -> Result<(Key, u64), ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        // Consecutive numbers need no search, which costs the store several times as much as a read.
+        let key = if self.get::<R>(&from)?.is_some() { Some(from) } else { self.first::<R>((&from, below))? };
+        let number = key.as_ref().and_then(|key| key.last_chunk()).map(|last| u64::from_be_bytes(*last));
+        key.zip(number).ok_or_else(|| ViewError::Fault(format!("the state lacks a {}", <R as Wire>::NAME)))
+    }
+
+    /// Returns the rows of a range that the caller knows to be short.
+    pub(crate) fn all<R: Row>(&mut self, (mut from, below): keys::Bounds) -> Result<Vec<R>, ViewError>
+    where
+        Self: HasTable<R>,
+    {
+        let mut rows = Vec::new();
+        while let Some(key) = self.first::<R>((&from, &below))? {
+            rows.push(self.get_required::<R>(&key)?.clone());
+            from = keys::successor(&key);
+        }
+        Ok(rows)
+    }
+
+    /// Returns the current parameters.
+    pub(crate) fn parameters(&mut self) -> Result<Parameters, ViewError> {
+        Ok(*self.get_required::<Parameters>(&keys::single(Parameters::SPACE))?)
+    }
+}
+
+/// The key of a changed row, with its bytes after and before the block.
+type Change = (Key, Option<Vec<u8>>, Option<Vec<u8>>);
+
+/// The position of a row in its table, which saves further lookups of its key.
+#[derive(Clone, Copy)]
+pub(crate) struct Place(usize);
+
+/// A cached row with its original bytes.
+struct Slot<R> {
+    now: Option<R>,
+    /// The row's bytes before the block, used to omit writes that change nothing.
+    stored: Option<Vec<u8>>,
+    changed: bool,
+}
+
+/// The cached rows of one type.
+pub(crate) struct Table<R> {
+    /// The slot index of each key. The undo log stores indices, so a rollback needs no lookup.
+    indices: BTreeMap<Key, usize>,
+    slots: Vec<Slot<R>>,
+    /// The replaced rows since the savepoint, if one is set.
+    undo: Option<Vec<(usize, Option<R>)>>,
+}
+
+impl<R> Default for Table<R> {
+    fn default() -> Self {
+        Self { indices: BTreeMap::new(), slots: Vec::new(), undo: None }
+    }
+}
+
+impl<R: Row> Table<R> {
+    /// Returns the current value of a row.
+    pub(crate) fn get(&mut self, view: &dyn View, key: &[u8]) -> Result<Option<&R>, ViewError> {
+        let place = Place(self.slot_index(view, key)?);
+        Ok(self.at(place))
+    }
+
+    /// Writes or deletes a row.
+    pub(crate) fn put(&mut self, view: &dyn View, key: &[u8], row: Option<R>) -> Result<(), ViewError> {
+        let place = Place(self.slot_index(view, key)?);
+        self.set(place, row);
+        Ok(())
+    }
+
+    /// Returns the row at a place.
+    pub(crate) fn at(&self, Place(index): Place) -> Option<&R> {
+        self.slots.get(index)?.now.as_ref()
+    }
+
+    /// Returns a row for a change. The row may be absent from the table until the caller [sets](Self::set) it again.
+    pub(crate) fn take(&mut self, Place(index): Place) -> Option<R> {
+        let slot = self.slots.get_mut(index)?;
+        if self.undo.is_some() { slot.now.clone() } else { slot.now.take() }
+    }
+
+    /// Changes the row at a place, or the default row.
+    pub(crate) fn update(&mut self, place: Place, change: impl FnOnce(&mut R))
+    where
+        R: Default,
+    {
+        let mut row = self.take(place);
+        change(row.get_or_insert_default());
+        self.set(place, row);
+    }
+
+    /// Visits the written rows in the order of their keys. A change by `visit` cannot be rolled back.
+    pub(crate) fn for_each_changed(&mut self, mut visit: impl FnMut(&[u8], &mut R)) {
+        for (key, index) in &self.indices {
+            if let Some(Slot { now: Some(row), changed: true, .. }) = self.slots.get_mut(*index) {
+                visit(key, row);
+            }
+        }
+    }
+
+    /// Writes or deletes the row at a place.
+    pub(crate) fn set(&mut self, Place(index): Place, row: Option<R>) {
+        let Some(slot) = self.slots.get_mut(index) else { return };
+        slot.changed = true;
+        let before = std::mem::replace(&mut slot.now, row);
+        if let Some(undo) = &mut self.undo {
+            undo.push((index, before));
+        }
+    }
+
+    /// Returns the first key in a range, taking buffered changes into account.
+    pub(crate) fn first(
+        &mut self,
+        view: &dyn View,
+        from: &[u8],
+        below: &[u8],
+    ) -> Result<Option<Key>, ViewError> {
+        // `BTreeMap::range` panics on a reversed range.
+        if from >= below {
+            return Ok(None);
+        }
+        let mut from = from.to_vec();
+        let is_there = |index: &usize| self.slots.get(*index).is_some_and(|slot| slot.now.is_some());
+        // The cache is searched once, outside the loop, so that skipping deleted rows stays linear.
+        let mut known = self.indices.range(from.clone()..below.to_vec());
+        let added = known.find(|(_, index)| is_there(index)).map(|(key, _)| key.clone());
+        loop {
+            match view.first(&from, below)? {
+                Some((stored, value)) if added.as_ref().is_none_or(|added| stored <= *added) => {
+                    if self.load(&stored, value)?.is_some_and(|slot| slot.now.is_some()) {
+                        return Ok(Some(stored));
+                    }
+                    // This block deleted the row, so the scan continues after it.
+                    from = keys::successor(&stored);
+                }
+                _ => return Ok(added),
+            }
+        }
+    }
+
+    /// Sets the savepoint for [`Self::roll_back`].
+    pub(crate) fn begin(&mut self) {
+        self.undo.get_or_insert_default().clear();
+    }
+
+    /// Undoes all changes since [`Self::begin`].
+    pub(crate) fn roll_back(&mut self) {
+        while let Some((index, before)) = self.undo.as_mut().and_then(Vec::pop) {
+            if let Some(slot) = self.slots.get_mut(index) {
+                slot.now = before;
+            }
+        }
+    }
+
+    fn compact(&mut self) -> usize {
+        let mut old = std::mem::take(self);
+        for (key, index) in old.indices {
+            if let Some(row) = old.slots.get_mut(index).and_then(|slot| slot.now.take()) {
+                self.indices.insert(key, self.slots.len());
+                self.slots.push(Slot { now: Some(row), stored: None, changed: true });
+            }
+        }
+        self.slots.len()
+    }
+
+    /// Appends the rows whose bytes have changed, sorted by key.
+    fn writes(mut self, threads: usize, out: &mut Vec<Change>) {
+        let slots = &self.slots;
+        let is_changed = |(_, index): &(Key, usize)| slots.get(*index).is_some_and(|slot| slot.changed);
+        let changed: Vec<_> = self.indices.into_iter().filter(is_changed).collect();
+        let encode = |(key, index): &(Key, usize)| {
+            let bytes = encode_canonical(slots.get(*index)?.now.as_ref()?);
+            debug_assert!(decode::<R>(key, &bytes).is_ok(), "the written {} cannot be decoded", R::NAME);
+            Some(bytes)
+        };
+        let values = parallel::map(threads, &changed, &|rows| rows.iter().map(encode).collect());
+        for ((key, index), bytes) in changed.into_iter().zip(values) {
+            let stored = self.slots.get_mut(index).and_then(|slot| slot.stored.take());
+            if bytes != stored {
+                out.push((key, bytes, stored));
+            }
+        }
+    }
+
+    /// Returns by how many rows the changes so far have grown a subtree.
+    pub(crate) fn growth(&self, subtree: &[u8]) -> i64 {
+        let rows = self.indices.range(subtree.to_vec()..).take_while(|(key, _)| key.starts_with(subtree));
+        let slots = rows.filter_map(|(_, index)| self.slots.get(*index));
+        slots.map(|slot| i64::from(slot.now.is_some()).saturating_sub(slot.stored.is_some().into())).sum()
+    }
+
+    /// Takes over a row that the caller has read from the view. Returns whether the block has left the row as it was.
+    pub(crate) fn load_unchanged(&mut self, key: &[u8], stored: Vec<u8>) -> Result<bool, ViewError> {
+        Ok(self.load(key, stored)?.is_some_and(|slot| slot.now.as_ref().map(encode_canonical) == slot.stored))
+    }
+
+    fn load(&mut self, key: &[u8], stored: Vec<u8>) -> Result<Option<&Slot<R>>, ViewError> {
+        let index = match self.indices.get(key) {
+            Some(index) => *index,
+            None => self.insert(key, Some(stored))?,
+        };
+        Ok(self.slots.get(index))
+    }
+
+    /// Returns the slot index of a key, and loads the row on first access.
+    fn slot_index(&mut self, view: &dyn View, key: &[u8]) -> Result<usize, ViewError> {
+        if let Some(index) = self.indices.get(key) {
+            return Ok(*index);
+        }
+        self.insert(key, view.get(key)?)
+    }
+
+    fn insert(&mut self, key: &[u8], stored: Option<Vec<u8>>) -> Result<usize, ViewError> {
+        let now = stored.as_deref().map(|bytes| decode(key, bytes)).transpose()?;
+        let index = self.slots.len();
+        self.slots.push(Slot { now, stored, changed: false });
+        self.indices.insert(key.to_vec(), index);
+        Ok(index)
+    }
+}

@@ -1,0 +1,231 @@
+//! Executes one event: authorizes the producer, claims the sequence number and dispatches on the event type.
+//!
+//! The events of a bundle share one lookup of their key. Each has the outcome that it would have in a bundle of its own.
+//! The order of the checks determines the outcome code. See `docs/reference/effects.md`, sections 1 and 2.
+
+use cybermesh_model::chain::Topic;
+use cybermesh_model::history::{self, Person};
+use cybermesh_model::rows::{Key, KeyListRow, KeyRow, RuleAction, Space, Terms, keys};
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::event::{Demand, SignedEvent};
+use cybermesh_proto::event_type::{is_evidence, is_exempt, is_unnumbered};
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::planted::{Fault, planted};
+use cybermesh_proto::{Class, Code};
+
+use super::window::SeqClaim;
+use super::{policy_effect, window};
+use crate::context::decoded::DecodedEvent;
+use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer};
+use crate::registry::agent;
+use crate::rules::request::Request;
+use crate::rules::verdict::Verdict;
+use crate::rules::{request, verdict};
+
+/// The kind of effect that an event type has.
+enum EventKind {
+    Finding,
+    Evidence,
+    Verdict(Verdict),
+    Request(Request),
+}
+
+/// The facts about a key that hold for all events of a bundle. No event changes them.
+pub(crate) struct Sender {
+    pub(crate) producer: Producer,
+    role: Role,
+    terms: Terms,
+    has_required_signatures: bool,
+    /// Whether the events name the key's tenant and this network.
+    is_at_home: bool,
+    stream_key: Key,
+}
+
+impl Sender {
+    /// Reads the current registry for any event of a bundle. Returns `None` if the key is unknown or has ended.
+    pub(crate) fn look_up(
+        ctx: &mut BlockContext<'_>,
+        signed: &SignedEvent,
+    ) -> Result<Option<Self>, ViewError> {
+        let kid = signed.producer();
+        let event = signed.event();
+        let Some(row) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else { return Ok(None) };
+        let Some(terms) = row.at(ctx.height).cloned() else { return Ok(None) };
+        let role = row.role;
+        let producer = Producer::new(kid, row, &terms);
+        Ok(Some(Self {
+            role,
+            terms,
+            has_required_signatures: producer.demand != Demand::AllKeys || has_all_signatures(ctx, signed)?,
+            is_at_home: event.tenant == producer.tenant.as_str() && event.network == ctx.chain.network,
+            stream_key: keys::stream(producer.id(), event.stream),
+            producer,
+        }))
+    }
+
+    fn claim(&self, ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<SeqClaim, ViewError> {
+        window::claim(ctx, self.producer.id(), &self.stream_key, signed)
+    }
+}
+
+/// Checks one event against the key of its bundle. Each event has its own type, so no event inherits a right from a
+/// neighbour.
+pub(crate) fn authorize<'s>(sender: Option<&'s Sender>, signed: &SignedEvent) -> Result<&'s Sender, Code> {
+    let event_type = &signed.event().r#type;
+    match sender {
+        None => Err(Code::AuthnDenyRevoked),
+        Some(sender) if sender.role != Role::of_event(event_type) => Err(Code::AuthnDenyRevoked),
+        Some(sender) if !sender.has_required_signatures => Err(Code::AuthnDenyDemandRaised),
+        Some(sender) if !sender.terms.allows(event_type) => Err(Code::AuthzDenyType),
+        Some(sender) if !sender.is_at_home => Err(Code::AuthzDenyTenant),
+        Some(sender) => Ok(sender),
+    }
+}
+
+/// Executes an event and returns its outcome.
+pub(crate) fn apply(
+    ctx: &mut BlockContext<'_>,
+    sender: Option<&Sender>,
+    decoded: DecodedEvent<'_>,
+) -> ItemResult {
+    let signed = decoded.signed;
+    let sender = match authorize(sender, signed) {
+        Ok(sender) => sender,
+        Err(code) => return Ok(code),
+    };
+    if is_unnumbered(&signed.event().r#type) {
+        return agent::apply(ctx, signed);
+    }
+    match sender.claim(ctx, signed)? {
+        SeqClaim::Used if !planted(Fault::SeqUsedAgain) => return Ok(Code::EventSeqUsed),
+        SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
+        SeqClaim::Granted | SeqClaim::Used => {}
+        SeqClaim::WindowFull => return Ok(Code::EventWindowFull),
+        SeqClaim::TooManyStreams => return Ok(Code::EventTooManyStreams),
+    }
+    let producer = &sender.producer;
+    let (code, denial) = apply_effect(ctx, decoded, producer)?;
+    if !is_exempt(&signed.event().r#type) {
+        let facts = producer.facts(signed, decoded.subject);
+        let bytes = || charged_bytes(signed, code.is_applied());
+        policy_effect::charge(ctx, producer.tenant.as_str(), &facts, producer.kid, bytes)?;
+    }
+    if let Some(message) = denial {
+        ctx.records.push(PendingRecord::Denial { index: ctx.index, message });
+    }
+    Ok(code)
+}
+
+/// Returns the bytes that a quota charges. A dead letter and a record of evidence repeat the signatures of the whole
+/// bundle, so their event pays for that copy instead of its share.
+#[must_use]
+pub fn charged_bytes(signed: &SignedEvent, is_applied: bool) -> u64 {
+    if is_applied && matches!(kind_of(&signed.event().r#type), Some(EventKind::Finding)) {
+        signed.charged_bytes()
+    } else {
+        signed.encode().len() as u64
+    }
+}
+
+/// Consumes the sequence number of an event that panicked, so that a redelivery counts as a duplicate.
+pub(crate) fn consume_seq(
+    ctx: &mut BlockContext<'_>,
+    sender: Option<&Sender>,
+    signed: &SignedEvent,
+) -> Result<(), ViewError> {
+    if !is_unnumbered(&signed.event().r#type)
+        && let Ok(sender) = authorize(sender, signed)
+    {
+        sender.claim(ctx, signed)?;
+    }
+    Ok(())
+}
+
+/// Applies the effect of an authorized event. Returns the outcome, and the message if a policy denies the event.
+/// Redrives enter here, because they claim no sequence number.
+pub(crate) fn apply_effect(
+    ctx: &mut BlockContext<'_>,
+    decoded: DecodedEvent<'_>,
+    producer: &Producer,
+) -> Result<(Code, Option<String>), ViewError> {
+    let event = decoded.signed.event();
+    if event.created_at_ms > ctx.now_ms.saturating_add(ctx.parameters.ahead_ms) {
+        return Ok((Code::EventDatedAhead, None));
+    }
+    let Some(kind) = kind_of(&event.r#type) else { return Ok((Code::EventTypeReserved, None)) };
+    let Some(subject) = decoded.subject else { return Ok((Code::EventSubject, None)) };
+    let at_ms = event.created_at_ms.min(ctx.now_ms);
+    let age_ms = ctx.now_ms.saturating_sub(at_ms);
+    let input = EventContext { signed: decoded.signed, id: decoded.signed.id(), subject, producer, at_ms };
+
+    let first_change = ctx.changed_rules.len();
+    let code = match kind {
+        EventKind::Finding | EventKind::Evidence => match policy_effect::judge(ctx, &input)? {
+            Some(message) => return Ok((Code::PolicyDenied, Some(message))),
+            None => Code::EventApplied,
+        },
+        _ if age_ms > ctx.parameters.max_age_ms.min(ctx.protocol.command_age_ms_max) => Code::CommandExpired,
+        EventKind::Verdict(verdict) => verdict::apply(ctx, &input, verdict)?,
+        EventKind::Request(request) => request::apply(ctx, &input, request)?,
+    };
+    match kind {
+        EventKind::Finding => {}
+        EventKind::Evidence => {
+            ctx.records.push(PendingRecord::Item { topic: Topic::Evidence, index: ctx.index })
+        }
+        EventKind::Verdict(_) | EventKind::Request(_) => {
+            let person = Person { owner: producer.owner.clone(), event: input.id };
+            history::attribute(&mut ctx.changed_rules, first_change, &person);
+        }
+    }
+
+    if planted(Fault::ReducerPanics) && event.r#type == "Planted.Panic.v1" {
+        planted_panic();
+    }
+    let late = age_ms > ctx.parameters.max_age_ms;
+    Ok((if code == Code::EventApplied && late { Code::EventAppliedLate } else { code }, None))
+}
+
+#[allow(clippy::panic, reason = "a planted fault, which shipped builds never enable")]
+fn planted_panic() {
+    panic!("planted");
+}
+
+/// Returns whether the event's bundle carries a signature for each key of the producer's key list.
+fn has_all_signatures(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<bool, ViewError> {
+    let key_list: &KeyListRow = ctx.state.get_required(&keys::by_kid(Space::KeyLists, &signed.producer()))?;
+    let has = |algorithm: Algorithm| signed.seal().algorithms().any(|signed| signed == algorithm);
+    Ok(key_list.0.keys().iter().all(|key| has(key.algorithm)))
+}
+
+fn kind_of(event_type: &str) -> Option<EventKind> {
+    Some(match event_type {
+        "Verdict.Confirm.v1" => EventKind::Verdict(Verdict::Confirm),
+        "Verdict.Refute.v1" => EventKind::Verdict(Verdict::Refute),
+        "Verdict.FalsePositive.v1" => EventKind::Verdict(Verdict::FalsePositive),
+        "Rule.Deny.v1" => EventKind::Request(Request::Make(RuleAction::Deny)),
+        "Rule.Allow.v1" => EventKind::Request(Request::Make(RuleAction::Allow)),
+        "Rule.Quarantine.v1" => EventKind::Request(Request::Make(RuleAction::Quarantine)),
+        "Rule.Suspend.v1" => EventKind::Request(Request::Make(RuleAction::Suspend)),
+        "Rule.DenyList.v1" => EventKind::Request(Request::List(RuleAction::Deny)),
+        "Rule.AllowList.v1" => EventKind::Request(Request::List(RuleAction::Allow)),
+        "Rule.Approve.v1" => EventKind::Request(Request::Approve),
+        "Rule.Lift.v1" => EventKind::Request(Request::Lift),
+        other if is_exempt(other) => return None,
+        other if is_evidence(other) => EventKind::Evidence,
+        _ => EventKind::Finding,
+    })
+}
+
+/// Returns the topics that get a record for this outcome. Duplicates and non-final outcomes get no record.
+pub(crate) fn topics(code: Code) -> &'static [Topic] {
+    match code {
+        Code::EventSeqUsed => &[],
+        code if code.is_applied() => &[Topic::Events],
+        // The dead letter has been queued with its message.
+        Code::PolicyDenied => &[Topic::Events],
+        code if code.class() == Class::Final => &[Topic::Events, Topic::Dlq],
+        _ => &[],
+    }
+}

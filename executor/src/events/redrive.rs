@@ -1,0 +1,166 @@
+//! Applies redrives. A redrive is an operator's request to retry an event that was rejected, or whose
+//! sequence number was closed unused.
+//!
+//! Voters verified the operator's signature before the block was decided. This module verifies the proof and
+//! the embedded event, because no validator has checked the size or signatures of an event from a closed gap.
+//! See `docs/reference/governance.md`, section 6.
+
+use cybermesh_model::chain::Topic;
+use cybermesh_model::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};
+use cybermesh_model::rows::{KeyRow, ProducerId, RecentRoots, Redriven, Space, keys};
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
+use cybermesh_proto::consensus::{Decision, Item};
+use cybermesh_proto::event::{SignedEvent, Signer};
+use cybermesh_proto::genesis::Role;
+use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
+use cybermesh_proto::message::SignedRedrive;
+use cybermesh_proto::message::pb::control::v1 as pb;
+use cybermesh_proto::message::pb::control::v1::redrive::Proof;
+use cybermesh_proto::receipt::TxLeaf;
+use cybermesh_proto::wire::decode_canonical;
+use cybermesh_proto::{Code, Digest, Height, Kid};
+
+use super::event;
+use super::event::Sender;
+use crate::context::decoded::{DecodedEvent, subject_of};
+use crate::context::{BlockContext, ItemResult, PendingRecord};
+use crate::registry::active_key_at;
+use crate::tree::Tree;
+
+/// Validates a redrive and retries its event. `tree` is that of the state before the block.
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedrive) -> ItemResult {
+    let redrive = signed.redrive();
+    let origin = signed.origin();
+    if let Some(code) = check_operator(ctx, redrive, origin)? {
+        return Ok(code);
+    }
+    let kid = origin.producer();
+    let stream = origin.event().stream;
+    let seq = origin.event().seq;
+    let key = keys::redriven(ProducerId { tenant: &origin.event().tenant, kid }, stream, seq);
+    let before: Redriven = ctx.state.get_or_default(&key)?;
+    if before.applied != 0 {
+        return Ok(Code::RedriveRepeated);
+    }
+    if redrive.attempt != before.attempts || before.attempts >= ATTEMPTS_MAX {
+        return Ok(Code::RedriveAttempt);
+    }
+    if let Some(code) = check_proof(ctx, redrive, origin)? {
+        return Ok(code);
+    }
+    // The rows stay for ever, because a proof of a rejection never expires.
+    let rows =
+        tree.entry(&keys::subtree(Space::Redriven, &origin.event().tenant)).map_or(0, |entry| entry.rows);
+    if before.attempts == 0 && rows >= ctx.parameters.redrives_max {
+        return Ok(Code::RedriveFull);
+    }
+    let applied = attempt(ctx, signed)?;
+    let attempts = before.attempts.saturating_add(1);
+    ctx.state.put(key, Redriven { attempts, applied: applied.into() })?;
+    ctx.records.push(PendingRecord::Item { topic: Topic::Events, index: ctx.index });
+    Ok(if applied { Code::RedriveApplied } else { Code::RedriveRejected })
+}
+
+fn check_operator(
+    ctx: &mut BlockContext<'_>,
+    redrive: &pb::Redrive,
+    origin: &SignedEvent,
+) -> Result<Option<Code>, ViewError> {
+    let Some(kid) = Digest::from_slice(&redrive.operator).map(Kid) else {
+        return Ok(Some(Code::AuthnDenyRevoked));
+    };
+    let height = ctx.height;
+    let row = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?;
+    let Some(row) = row.filter(|row| row.role == Role::Service && row.at(height).is_some()) else {
+        return Ok(Some(Code::AuthnDenyRevoked));
+    };
+    Ok((row.tenant.as_str() != origin.event().tenant).then_some(Code::AuthzDenyTenant))
+}
+
+/// Verifies the event as its producer signed it, executes it with its migration, and returns whether it was applied.
+fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool, ViewError> {
+    let origin = signed.origin();
+    // A proof of rejection never expires, so a service key could otherwise replay an operator's old command.
+    if origin.event().r#type.starts_with("Rule.") {
+        return Ok(false);
+    }
+    let sender = Sender::look_up(ctx, origin)?;
+    let Ok(Sender { producer, .. }) = event::authorize(sender.as_ref(), origin) else { return Ok(false) };
+    // Reading the view is enough: a key registered in this block has no earlier event to redrive.
+    let Some(known) = active_key_at(ctx.state.view, &producer.kid, ctx.height)? else { return Ok(false) };
+    let size = origin.size().max(signed.event().size());
+    if size > usize::try_from(ctx.chain.limits.event_bytes).unwrap_or(usize::MAX) {
+        return Ok(false);
+    }
+    let signer = Signer { key_list: &known.key_list, demand: producer.demand };
+    if origin.verify(signer, ctx.signatures).is_err() {
+        return Ok(false);
+    }
+    let subject = subject_of(origin);
+    let retried = DecodedEvent { signed: signed.event(), subject: subject.as_ref() };
+    let (code, _) = event::apply_effect(ctx, retried, producer)?;
+    Ok(code.is_applied())
+}
+
+fn check_proof(
+    ctx: &mut BlockContext<'_>,
+    redrive: &pb::Redrive,
+    origin: &SignedEvent,
+) -> Result<Option<Code>, ViewError> {
+    match &redrive.proof {
+        Some(Proof::Rejection(proof)) => {
+            let Some(recent) = recent(ctx, proof.history_size)? else {
+                return Ok(Some(Code::RedriveRootUnknown));
+            };
+            Ok((!proves_rejection(proof, origin, &recent)).then_some(Code::RedriveProof))
+        }
+        Some(Proof::Gap(proof)) => {
+            // The row of the next height contains the audit root after `proof.height`.
+            let Some(recent) = recent(ctx, proof.height.saturating_add(1))? else {
+                return Ok(Some(Code::RedriveRootUnknown));
+            };
+            Ok((!proves_gap(proof, origin, &recent)).then_some(Code::RedriveProof))
+        }
+        None => Ok(Some(Code::RedriveProof)),
+    }
+}
+
+/// Returns the roots of a height, unless the height is too old or not applied yet.
+fn recent(ctx: &mut BlockContext<'_>, height: u64) -> Result<Option<RecentRoots>, ViewError> {
+    let height = Height::new(height);
+    let row = ctx.state.get::<RecentRoots>(&keys::recent(height))?;
+    Ok(row.filter(|row| row.height == height).copied())
+}
+
+fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
+    let parts = (decode_canonical::<TxLeaf>(&proof.leaf), decode_canonical::<Decision>(&proof.decision));
+    let (Ok(leaf), Ok(decision)) = parts else { return false };
+    let (Some(tx_path), Some(history_path)) = (path(&proof.tx_path), path(&proof.history_path)) else {
+        return false;
+    };
+    let Item::Event(bytes) = &leaf.item else { return false };
+    let Ok(event) = SignedEvent::read_in_leaf(&bytes.share()) else { return false };
+
+    let hash = TxLeaf::hash_of_event(leaf.index, leaf.author, leaf.outcome, &event);
+    let tx = &decision.tx;
+    let in_block = verify_inclusion(&hash, leaf.index.get(), tx.size.get(), &tx_path, &tx.root).is_ok();
+    let hash = leaf_hash(decision.hash().0.as_bytes());
+    let at = decision.height.get();
+    let in_history =
+        verify_inclusion(&hash, at, recent.height.get(), &history_path, &recent.history_root).is_ok();
+    event.id() == origin.id() && is_rejection(leaf.outcome) && in_block && in_history
+}
+
+fn proves_gap(proof: &pb::GapProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
+    let Ok(leaf) = decode_canonical::<AuditLeaf>(&proof.leaf) else { return false };
+    let Some(path) = path(&proof.path) else { return false };
+    let AuditEntry::GapClosed(range) = &leaf.entry else { return false };
+    let hash = leaf_hash(&proof.leaf);
+    let in_log = verify_inclusion(&hash, proof.index, recent.audit_size, &path, &recent.audit_root).is_ok();
+    in_log && was_unused(range, origin)
+}
+
+fn path(steps: &[Vec<u8>]) -> Option<Vec<Digest>> {
+    steps.iter().map(|step| Digest::from_slice(step)).collect()
+}

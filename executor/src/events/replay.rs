@@ -1,0 +1,111 @@
+//! Runs the effects of events in memory, to test a policy or to try it on the past.
+//!
+//! A replay uses the code of a block, but starts without scores and rules, and builds no tree and no log. It checks no
+//! signature and no sequence number, so the caller passes each decided event once.
+
+use cybermesh_model::chain::{Chain, Topic};
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::policy::PolicyId;
+use cybermesh_model::rows::{Activity, KeyRow, Policies, Space, keys};
+use cybermesh_model::view::{EmptyView, ViewError};
+use cybermesh_proto::audit::AuditEntry;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::keys::SignatureCheck;
+use cybermesh_proto::message::pb::control::v1 as pb;
+use cybermesh_proto::wire::Text;
+use cybermesh_proto::{Code, Height, Kid};
+use prost::Message as _;
+
+use super::event;
+use crate::context::decoded::{DecodedEvent, subject_of};
+use crate::context::secret::Secret;
+use crate::context::state::State;
+use crate::context::{BlockContext, PendingRecord, Producer};
+use crate::registry;
+use crate::rules::due;
+
+/// A state in memory.
+pub struct Replay<'a> {
+    ctx: BlockContext<'a>,
+}
+
+/// What has happened since the last call of [`Replay::take_changes`].
+#[derive(Debug)]
+pub struct Changes {
+    /// The records of `control.policy.v1`. Only their nonces differ from those of a chain.
+    pub rules: Vec<pb::RuleRecord>,
+    /// The audit entries, which also name the pending rules and the verdicts.
+    pub audit: Vec<AuditEntry>,
+}
+
+impl<'a> Replay<'a> {
+    /// Starts with these parameters, keys and policies. Each row of policies comes with its tenant, or with `*`.
+    pub fn new(
+        chain: &'a Chain,
+        signatures: &'a dyn SignatureCheck,
+        parameters: Parameters,
+        registered: impl IntoIterator<Item = (Kid, KeyRow)>,
+        policies: impl IntoIterator<Item = (Text<64>, Policies)>,
+    ) -> Result<Self, ViewError> {
+        let mut state = State::new(&EmptyView);
+        state.put(keys::single(Space::Parameters), parameters)?;
+        state.put(keys::single(Space::Secret), Secret::ZERO)?;
+        registry::add_tenant(&mut state, &cybermesh_proto::access::all_tenants())?;
+        for (kid, row) in registered {
+            registry::add_tenant(&mut state, &row.tenant)?;
+            // A key that was revoked as stolen counted until then.
+            state.put(keys::by_kid(Space::Keys, &kid), KeyRow { stolen: false, ..row })?;
+        }
+        for (tenant, row) in policies {
+            registry::add_tenant(&mut state, &tenant)?;
+            state.put(keys::subtree(Space::Policies, tenant.as_str()), row)?;
+        }
+        Ok(Self { ctx: BlockContext::of_state(chain, signatures, state)? })
+    }
+
+    /// Moves on to the block of this height and time. Rules end as in that block.
+    pub fn advance(&mut self, height: Height, time_ms: u64) -> Result<(), ViewError> {
+        let ctx = &mut self.ctx;
+        ctx.height = height;
+        ctx.now_ms = ctx.now_ms.max(time_ms);
+        ctx.state.begin();
+        ctx.left_out.clear();
+        due::run(ctx)
+    }
+
+    /// Frees the memory of deleted rows, and returns the number of the remaining rows.
+    pub fn compact(&mut self) -> usize {
+        self.ctx.state.compact()
+    }
+
+    /// Applies an event in the current block. Returns its outcome, and the message if a policy denies it. A key acts
+    /// with its terms of that height, or with the oldest terms that its row still has.
+    pub fn event(&mut self, signed: &SignedEvent) -> Result<(Code, Option<String>), ViewError> {
+        let (kid, height) = (signed.producer(), self.ctx.height);
+        let producer = self.ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.and_then(|row| {
+            let terms = row.terms.iter().rfind(|terms| terms.from <= height).or(row.terms.first())?;
+            Some(Producer::new(kid, row, terms))
+        });
+        let Some(producer) = producer else { return Ok((Code::AuthnDenyRevoked, None)) };
+        let subject = subject_of(signed);
+        let decoded = DecodedEvent { signed, subject: subject.as_ref() };
+        let done = self.ctx.run_atomically(|ctx| event::apply_effect(ctx, decoded, &producer))?;
+        Ok(done.unwrap_or((Code::ExecutorFault, None)))
+    }
+
+    /// Returns the changes since the last call.
+    pub fn take_changes(&mut self) -> Changes {
+        let rules = self.ctx.records.drain(..).filter_map(|record| match record {
+            PendingRecord::Inline { topic: Topic::Policy, value, .. } => {
+                pb::RuleRecord::decode(value.as_slice()).ok()
+            }
+            _ => None,
+        });
+        Changes { rules: rules.collect(), audit: std::mem::take(&mut self.ctx.audit) }
+    }
+
+    /// Returns what a policy has done for a tenant so far.
+    pub fn activity(&mut self, tenant: &str, policy: &PolicyId) -> Result<Activity, ViewError> {
+        self.ctx.state.get_or_default(&keys::activity(tenant, policy))
+    }
+}

@@ -1,0 +1,377 @@
+//! Issues and withdraws tickets, enrols and removes agents, and applies their acknowledgements and the reports of sources.
+//!
+//! A refused event changes nothing and has no record. Admission therefore runs the same check, [`refusal`], and keeps
+//! such events out of blocks. See `docs/reference/effects.md`, section "Agents".
+
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{
+    Acknowledgement, AgentRow, Key, KeyRow, Peer, SOURCES_MAX, STEPS_MAX, SourceCount, SourceRow, Space,
+    TicketRow, Watch, keys,
+};
+use cybermesh_model::view::{View, ViewError};
+use cybermesh_proto::audit::Reachability;
+use cybermesh_proto::event::{Demand, SignedEvent};
+use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL, SOURCE_REPORT};
+use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
+use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
+use cybermesh_proto::message::pb::control::v1 as pb;
+use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, AgentEvent, Enforcement, Enrolment, source_report};
+use cybermesh_proto::scope::{Scope, binds, prefixes, source_path, tenant_of};
+use cybermesh_proto::wire::{Fixed, List, Text, decode_canonical};
+use cybermesh_proto::{ChainId, Code, Digest, Height, Kid};
+
+use super::reachability;
+use crate::context::state::State;
+use crate::context::{ActionResult, BlockContext, ItemResult};
+use crate::registry;
+
+/// A report has at most 1 KiB, because no quota limits it. The longest names, device and numbers need about 800 bytes.
+const REPORT_BYTES_MAX: usize = 1024;
+
+/// The block in which an event would be executed.
+#[derive(Clone, Copy, Debug)]
+pub struct Moment {
+    /// The chain.
+    pub chain: ChainId,
+    /// The height of the block.
+    pub height: Height,
+    /// The time of the block, in ms.
+    pub now_ms: u64,
+}
+
+/// An event that may be applied, with the row that it changes.
+enum Accepted {
+    Enrol(TicketRow, Scope, Enrolment),
+    Acknowledge(Box<AgentRow>, Enforcement),
+    Report { key: Key, count_key: Key, source: Box<SourceRow>, is_retired: bool },
+}
+
+/// The accepted event, or the code of its refusal.
+type Checked = Result<Result<Accepted, Code>, ViewError>;
+
+/// Returns the code with which a block on `view` would refuse an unnumbered event. The caller has verified the event's
+/// signatures against the registry.
+pub fn refusal(
+    view: &dyn View,
+    signatures: &dyn SignatureCheck,
+    moment: Moment,
+    signed: &SignedEvent,
+) -> Result<Option<Code>, ViewError> {
+    Ok(check(&mut State::new(view), signatures, moment, signed)?.err())
+}
+
+/// Applies the event of an authorized key.
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> ItemResult {
+    let moment = Moment { chain: ctx.chain.id, height: ctx.height, now_ms: ctx.now_ms };
+    match check(&mut ctx.state, ctx.signatures, moment, signed)? {
+        Ok(Accepted::Enrol(ticket, path, enrolment)) => enrol(ctx, ticket, path, enrolment)?,
+        Ok(Accepted::Acknowledge(agent, enforcement)) => acknowledge(ctx, *agent, signed, enforcement)?,
+        Ok(Accepted::Report { key, count_key, mut source, is_retired }) => {
+            if ctx.state.get::<SourceRow>(&key)?.is_none() {
+                ctx.state
+                    .update(&count_key, |all: &mut SourceCount| all.rows = all.rows.saturating_add(1))?;
+            }
+            if is_retired {
+                reachability::retire(ctx, &mut source.watch)?;
+            } else {
+                reachability::revive(ctx, &mut source.watch, None)?;
+            }
+            ctx.state.put(key, *source)?;
+        }
+        Err(code) => return Ok(code),
+    }
+    Ok(Code::AgentApplied)
+}
+
+fn check(
+    state: &mut State<'_>,
+    signatures: &dyn SignatureCheck,
+    moment: Moment,
+    signed: &SignedEvent,
+) -> Checked {
+    let is_report = signed.event().r#type == SOURCE_REPORT;
+    let bytes_max = if is_report { REPORT_BYTES_MAX } else { AGENT_EVENT_BYTES_MAX };
+    if signed.event_bytes().len() > bytes_max {
+        return Ok(Err(Code::AgentRequest));
+    }
+    if is_report {
+        return check_report(state, moment, signed);
+    }
+    match AgentEvent::read(signed.event()) {
+        Ok((path, AgentEvent::Enrol(enrolment))) => {
+            check_enrolment(state, signatures, moment, signed.producer(), path, enrolment)
+        }
+        Ok((path, AgentEvent::Enforced(chain, enforcement)))
+            if chain == moment.chain && enforcement.height < moment.height =>
+        {
+            check_acknowledgement(state, moment, signed, &path, enforcement)
+        }
+        _ => Ok(Err(Code::AgentRequest)),
+    }
+}
+
+/// Checks the scope before the name, so that a ticket learns nothing about the agents outside its scope.
+fn check_enrolment(
+    state: &mut State<'_>,
+    signatures: &dyn SignatureCheck,
+    moment: Moment,
+    ticket: Kid,
+    path: Scope,
+    enrolment: Enrolment,
+) -> Checked {
+    let Some(ticket) = state.get::<TicketRow>(&keys::ticket(tenant_of(path.as_str()), &ticket))?.cloned()
+    else {
+        return Ok(Err(Code::TicketUnknown));
+    };
+    if path == ticket.scope || !binds(ticket.scope.as_str(), path.as_str()) {
+        return Ok(Err(Code::TicketScope));
+    }
+    let holder = state.get::<AgentRow>(&keys::agent(path.as_str()))?.map(|agent| agent.peer.kid);
+    let candidate = candidate(&path, "agent", AGENT_ENFORCED, enrolment.key_list.clone())?;
+    let code = if holder == Some(enrolment.key_list.kid()) {
+        Code::AgentRepeated
+    } else if ticket.withdrawn {
+        Code::TicketWithdrawn
+    } else if ticket.expires_ms <= moment.now_ms {
+        Code::TicketExpired
+    } else if ticket.used >= ticket.count {
+        Code::TicketUsedUp
+    } else if is_taken(state, path.as_str())? {
+        Code::AgentNameTaken
+    } else if registry::any_in_use(state, &registry::parts_of(&enrolment.key_list))?
+        || !registry::is_valid(&candidate, signatures)
+        || enrolment.verify(moment.chain, ticket.kid, path.as_str(), signatures).is_err()
+    {
+        Code::AgentKey
+    } else {
+        return Ok(Ok(Accepted::Enrol(ticket, path, enrolment)));
+    };
+    Ok(Err(code))
+}
+
+/// Returns whether an agent has this path, or one above or below it. An agent reads the rules of every prefix of its
+/// path, so the path of one agent must not be a prefix of another.
+fn is_taken(state: &mut State<'_>, path: &str) -> Result<bool, ViewError> {
+    for prefix in prefixes(path) {
+        if state.get::<AgentRow>(&keys::agent(prefix))?.is_some() {
+            return Ok(true);
+        }
+    }
+    any_within(state, path)
+}
+
+/// Returns whether a scope other than `*` binds any agent.
+pub(crate) fn any_within(state: &mut State<'_>, scope: &str) -> Result<bool, ViewError> {
+    let (from, below) = keys::agents_below(scope);
+    Ok(state.get::<AgentRow>(&keys::agent(scope))?.is_some()
+        || state.first::<AgentRow>((&from, &below))?.is_some())
+}
+
+fn check_acknowledgement(
+    state: &mut State<'_>,
+    Moment { now_ms, .. }: Moment,
+    signed: &SignedEvent,
+    path: &Scope,
+    enforcement: Enforcement,
+) -> Checked {
+    let parameters = state.parameters()?;
+    let agent = match state.get::<AgentRow>(&keys::agent(path.as_str()))? {
+        Some(agent) if agent.peer.kid == signed.producer() => agent,
+        _ => return Ok(Err(Code::AgentUnknown)),
+    };
+    let last = agent.last.as_ref().map(|last| (last.signed_ms, last.at_ms));
+    let in_time = check_time(&parameters, now_ms, signed.event().created_at_ms, last);
+    Ok(in_time.map(|()| Accepted::Acknowledge(Box::new(agent.clone()), enforcement)))
+}
+
+/// Checks the date of an acknowledgement or a report. `last` has the date and the block time of the previous one.
+fn check_time(
+    parameters: &Parameters,
+    now_ms: u64,
+    signed_ms: u64,
+    last: Option<(u64, u64)>,
+) -> Result<(), Code> {
+    // A validator that held back an acknowledgement could otherwise revive a dead agent.
+    let in_time = now_ms.saturating_sub(parameters.max_age_ms)..=now_ms.saturating_add(parameters.ahead_ms);
+    match last {
+        Some((last_ms, _)) if signed_ms <= last_ms => Err(Code::AgentRepeated),
+        _ if !in_time.contains(&signed_ms) => Err(Code::AgentClock),
+        Some((_, at_ms)) if now_ms < at_ms.saturating_add(parameters.agent_ack_min_ms) => {
+            Err(Code::AgentTooOften)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The row belongs to the key's owner, so a renewed key continues it.
+fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> Checked {
+    let event = signed.event();
+    let kid = signed.producer();
+    let owner = state.get_required::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.subject.to_string();
+    let path = source_path(&event.tenant, &owner, &event.entity_value);
+    let (Ok(report), Some(path)) = (source_report(event, moment.chain), path) else {
+        return Ok(Err(Code::AgentRequest));
+    };
+
+    let parameters = state.parameters()?;
+    let key = keys::source(&event.tenant, &owner, &event.entity_value);
+    let before = state.get::<SourceRow>(&key)?.cloned();
+    let last = before.as_ref().map(|source| (source.signed_ms, source.at_ms));
+    let new = Watch { path, reachability: Reachability::Absent, deadline_ms: 0, queued_ms: None };
+    let watch = before.map_or(new, |source| source.watch);
+    match check_time(&parameters, moment.now_ms, event.created_at_ms, last) {
+        Err(Code::AgentTooOften) if report.retired => {}
+        Err(code) => return Ok(Err(code)),
+        Ok(()) => {}
+    }
+    if report.retired && watch.reachability == Reachability::Absent {
+        return Ok(Err(Code::SourceUnknown));
+    }
+    let count_key = keys::source_count(&event.tenant, &owner);
+    if last.is_none() && usize::from(state.get_or_default::<SourceCount>(&count_key)?.rows) >= SOURCES_MAX {
+        return Ok(Err(Code::SourceTooMany));
+    }
+
+    let source = Box::new(SourceRow {
+        watch,
+        kid,
+        signed_ms: event.created_at_ms,
+        at_ms: moment.now_ms,
+        counts: (report.read, report.filtered, report.refused, report.dropped),
+        unread_age_ms: report.unread_age_ms,
+        is_behind: report.unread_age_ms > parameters.max_age_ms,
+    });
+    Ok(Ok(Accepted::Report { key, count_key, source, is_retired: report.retired }))
+}
+
+/// Describes the key of a ticket or an agent. The registry is public, so the entry names only the tenant.
+fn candidate(
+    scope: &Scope,
+    subject: &str,
+    event_type: &str,
+    key_list: KeyList,
+) -> Result<RegisteredKey, ViewError> {
+    let bound = || ViewError::Bound("a name in the registry");
+    Ok(RegisteredKey {
+        role: Role::Agent,
+        tenant: Text::new(tenant_of(scope.as_str())).ok_or_else(bound)?,
+        subject: Text::new(subject).ok_or_else(bound)?,
+        key_list,
+        types: List::from([Text::new(event_type).ok_or_else(bound)?]),
+        demand: Demand::AllKeys,
+        standing_bp: 0,
+        reach: Reach::OwnTenant,
+        groups: List::default(),
+    })
+}
+
+fn enrol(
+    ctx: &mut BlockContext<'_>,
+    ticket: TicketRow,
+    path: Scope,
+    enrolment: Enrolment,
+) -> Result<(), ViewError> {
+    let Enrolment { key_list, attributes, .. } = enrolment;
+    let public_key = key_list.key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
+    let public_key = Fixed(public_key.ok_or(ViewError::Bound("an Ed25519 key"))?);
+    let peer = Peer { path, kid: key_list.kid(), public_key, attributes };
+    registry::put(&mut ctx.state, ctx.height, candidate(&peer.path, "agent", AGENT_ENFORCED, key_list)?)?;
+    ctx.state.put(keys::peer(&ticket.kid, peer.path.as_str()), peer.clone())?;
+    let agent = AgentRow {
+        peer,
+        ticket: ticket.kid,
+        enrolled_ms: ctx.now_ms,
+        reachability: Reachability::Absent,
+        deadline_ms: 0,
+        queued_ms: None,
+        last: None,
+        steps: List::default(),
+    };
+    ctx.state.put(ticket.key(), TicketRow { used: ticket.used.saturating_add(1), ..ticket })?;
+    reachability::heard(ctx, agent)
+}
+
+fn acknowledge(
+    ctx: &mut BlockContext<'_>,
+    mut agent: AgentRow,
+    signed: &SignedEvent,
+    enforcement: Enforcement,
+) -> Result<(), ViewError> {
+    let is_unbroken = agent.last.is_some_and(|Acknowledgement { enforcement: before, .. }| {
+        before.failed == 0
+            && before.paused_until_ms == 0
+            && before.exceptions <= enforcement.exceptions
+            && before.kinds == enforcement.kinds
+    });
+    let mut steps = if is_unbroken { agent.steps.into_vec() } else { Vec::new() };
+    if steps.last().is_none_or(|(height, _)| *height < enforcement.changed_height) {
+        steps.push((enforcement.changed_height, ctx.now_ms));
+    }
+    let dropped = steps.len().saturating_sub(STEPS_MAX);
+    agent.steps = List::truncated(steps.into_iter().skip(dropped));
+    let signed_ms = signed.event().created_at_ms;
+    agent.last = Some(Acknowledgement { id: signed.id(), signed_ms, at_ms: ctx.now_ms, enforcement });
+    reachability::heard(ctx, agent)
+}
+
+/// Registers the key of a new ticket. The tenant must exist, so that a misspelt scope enrols no fleet.
+pub(crate) fn issue_ticket(ctx: &mut BlockContext<'_>, ticket: &pb::IssueTicket) -> ActionResult {
+    let (Some(scope), Ok(key_list)) =
+        (Scope::new(&ticket.scope), decode_canonical::<KeyList>(&ticket.key_list))
+    else {
+        return Ok(Some(Code::GovernanceKeyUnsound));
+    };
+    if !registry::has_tenant(&mut ctx.state, tenant_of(scope.as_str()))? {
+        return Ok(Some(Code::RuleTenant));
+    }
+    let kid = key_list.kid();
+    if let Some(code) = registry::register(ctx, candidate(&scope, "ticket", AGENT_ENROL, key_list)?)? {
+        return Ok(Some(code));
+    }
+    let pb::IssueTicket { count, expires_at_ms: expires_ms, peers, .. } = *ticket;
+    let row = TicketRow { kid, scope, count, used: 0, expires_ms, peers, withdrawn: false };
+    ctx.state.put(row.key(), row)?;
+    Ok(None)
+}
+
+/// Withdraws a ticket. Its key stays in the registry, so that a host gets `ticket.withdrawn`.
+pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::WithdrawTicket) -> ActionResult {
+    let kid = Kid(Digest::from_slice(&request.kid).unwrap_or(Digest::ZERO));
+    let Some(tenant) =
+        ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.map(|key| key.tenant.clone())
+    else {
+        return Ok(Some(Code::GovernanceKeyUnknown));
+    };
+    let Some(ticket) = ctx.state.get::<TicketRow>(&keys::ticket(tenant.as_str(), &kid))?.cloned() else {
+        return Ok(Some(Code::GovernanceKeyUnknown));
+    };
+    ctx.state.put(ticket.key(), TicketRow { withdrawn: true, ..ticket })?;
+    let (mut from, below) = keys::whole(keys::peers(tenant.as_str(), &kid));
+    while request.with_agents
+        && let Some(key) = ctx.state.first::<Peer>((&from, &below))?
+    {
+        let path = ctx.state.get_required::<Peer>(&key)?.path.clone();
+        let agent = ctx.state.get_required::<AgentRow>(&keys::agent(path.as_str()))?.clone();
+        remove(ctx, &agent)?;
+        from = keys::successor(&key);
+    }
+    Ok(None)
+}
+
+/// Removes an agent. The request names the key, so that a delayed transaction cannot remove a successor.
+pub(crate) fn remove_agent(ctx: &mut BlockContext<'_>, request: &pb::RemoveAgent) -> ActionResult {
+    match ctx.state.get::<AgentRow>(&keys::agent(&request.path))?.cloned() {
+        Some(agent) if agent.peer.kid.0.as_bytes() == request.kid.as_slice() => remove(ctx, &agent)?,
+        _ => return Ok(Some(Code::GovernanceKeyUnknown)),
+    }
+    Ok(None)
+}
+
+fn remove(ctx: &mut BlockContext<'_>, agent: &AgentRow) -> Result<(), ViewError> {
+    let Peer { path, kid, .. } = &agent.peer;
+    if let Some(key) = registry::live(ctx, kid)? {
+        ctx.state.put(keys::by_kid(Space::Keys, kid), KeyRow { end: Some(ctx.height), ..key })?;
+    }
+    ctx.state.delete::<Peer>(keys::peer(&agent.ticket, path.as_str()))?;
+    reachability::forget(ctx, agent)
+}

@@ -1,0 +1,200 @@
+//! Moves silent agents and sources from healthy to stale to unreachable, by a clock that stops with the chain.
+//!
+//! Each change of an agent's reachability has one audit entry and one record, in the same block. An acknowledgement
+//! only moves the deadline in the agent's row. The entry in the queue follows when it comes up, so deleted entries lie
+//! behind the clock, and no scan passes over them.
+
+use cybermesh_model::parameters::Parameters;
+use cybermesh_model::rows::{AgentClock, AgentDue, AgentRow, SourceCount, SourceRow, Space, Watch, keys};
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::audit::{AgentChange, AuditEntry, Reachability};
+use cybermesh_proto::scope::{source_of, tenant_of};
+
+use crate::context::{BlockContext, outbound};
+
+/// An agent is stale after 2 quiet periods without an acknowledgement.
+pub const STALE_PERIODS: u64 = 2;
+/// An agent is unreachable after 6 quiet periods without an acknowledgement.
+pub const UNREACHABLE_PERIODS: u64 = 6;
+/// A source is forgotten after it has been unreachable for a week, because its key may be gone with its host.
+const UNREACHABLE_SOURCE_MS: u64 = 7 * 24 * 3_600_000;
+/// One block advances the clock by at most 30 s.
+const TICK_MS_MAX: u64 = 30_000;
+
+/// Returns the most time that one block adds to the clock. A standstill thus uses at most half of an agent's slack.
+fn tick_max(parameters: &Parameters) -> u64 {
+    TICK_MS_MAX.min(parameters.quiet_ms() / 2)
+}
+
+fn clock(ctx: &mut BlockContext<'_>) -> Result<AgentClock, ViewError> {
+    ctx.state.get_or_default(&keys::single(Space::AgentClock))
+}
+
+/// Advances the clock. The call comes before the items of a block.
+pub(crate) fn tick(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+    let before = clock(ctx)?;
+    if before.next_ms.is_none() {
+        return Ok(());
+    }
+    let passed = ctx.now_ms.saturating_sub(before.set_ms).min(tick_max(&ctx.parameters));
+    let now = AgentClock { now_ms: before.now_ms.saturating_add(passed), set_ms: ctx.now_ms, ..before };
+    ctx.state.put(keys::single(Space::AgentClock), now)
+}
+
+/// Handles the deadlines that have passed. The call comes after the items, so an acknowledgement in this block counts.
+pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+    let AgentClock { now_ms, next_ms, .. } = clock(ctx)?;
+    let Some(next_ms) = next_ms.filter(|next| *next <= now_ms) else { return Ok(()) };
+    let mut from = keys::agent_due(next_ms, "");
+    let below = keys::below(Space::AgentDue, None).1;
+    let mut handled = 0..ctx.protocol.deadlines_max;
+    let next_ms = loop {
+        let Some(key) = ctx.state.first::<AgentDue>((&from, &below))? else { break None };
+        let due = ctx.state.get_required::<AgentDue>(&key)?.clone();
+        if due.at_ms > now_ms || handled.next().is_none() {
+            break Some(due.at_ms);
+        }
+        from = keys::successor(&key);
+        let path = due.path.as_str();
+        match source_of(path) {
+            Some((owner, name)) => expire_source(ctx, [tenant_of(path), owner, name], now_ms)?,
+            None => expire_agent(ctx, path, now_ms)?,
+        }
+    };
+    let now = AgentClock { next_ms, ..clock(ctx)? };
+    ctx.state.put(keys::single(Space::AgentClock), now)
+}
+
+fn expire_agent(ctx: &mut BlockContext<'_>, path: &str, now_ms: u64) -> Result<(), ViewError> {
+    let agent = ctx.state.get_required::<AgentRow>(&keys::agent(path))?.clone();
+    let mut watch = watch_of(&agent);
+    worsen(ctx, &mut watch, Some(&agent), now_ms)?;
+    if watch.reachability != Reachability::Unreachable {
+        enqueue(ctx, &mut watch)?;
+    }
+    store(ctx, agent, watch)
+}
+
+fn expire_source(ctx: &mut BlockContext<'_>, path: [&str; 3], now_ms: u64) -> Result<(), ViewError> {
+    let [tenant, owner, name] = path;
+    let key = keys::source(tenant, owner, name);
+    let mut source = ctx.state.get_required::<SourceRow>(&key)?.clone();
+    let is_due = source.watch.deadline_ms <= now_ms;
+    worsen(ctx, &mut source.watch, None, now_ms)?;
+    if is_due && source.watch.reachability == Reachability::Absent {
+        let count_key = keys::source_count(tenant, owner);
+        ctx.state.update(&count_key, |all: &mut SourceCount| all.rows = all.rows.saturating_sub(1))?;
+        return ctx.state.delete::<SourceRow>(key);
+    }
+    enqueue(ctx, &mut source.watch)?;
+    ctx.state.put(key, source)
+}
+
+/// Takes an entry out of the queue, and makes the reachability one step worse if the deadline has passed.
+fn worsen(
+    ctx: &mut BlockContext<'_>,
+    watch: &mut Watch,
+    agent: Option<&AgentRow>,
+    now_ms: u64,
+) -> Result<(), ViewError> {
+    if watch.deadline_ms <= now_ms {
+        let rest = ctx.parameters.quiet_ms().saturating_mul(UNREACHABLE_PERIODS - STALE_PERIODS);
+        let (to, slack) = match watch.reachability {
+            Reachability::Healthy => (Reachability::Stale, rest),
+            Reachability::Stale if agent.is_some() => (Reachability::Unreachable, rest),
+            Reachability::Stale => (Reachability::Unreachable, UNREACHABLE_SOURCE_MS),
+            Reachability::Unreachable | Reachability::Absent => (Reachability::Absent, 0),
+        };
+        change(ctx, watch, agent, to);
+        watch.deadline_ms = now_ms.saturating_add(slack);
+    }
+    dequeue(ctx, watch)
+}
+
+/// Returns the time in ms by which the chain must make a block, so that the clock keeps running.
+pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewError> {
+    let AgentClock { now_ms, set_ms, next_ms } = clock(ctx)?;
+    let longest = tick_max(&ctx.parameters) / 2;
+    Ok(next_ms.map(|next| set_ms.saturating_add(next.saturating_sub(now_ms).min(longest))))
+}
+
+/// Stores an agent that has just enrolled or acknowledged.
+pub(crate) fn heard(ctx: &mut BlockContext<'_>, agent: AgentRow) -> Result<(), ViewError> {
+    let mut watch = watch_of(&agent);
+    revive(ctx, &mut watch, Some(&agent))?;
+    store(ctx, agent, watch)
+}
+
+/// Makes an agent healthy, or a source if `agent` is `None`.
+pub(crate) fn revive(
+    ctx: &mut BlockContext<'_>,
+    watch: &mut Watch,
+    agent: Option<&AgentRow>,
+) -> Result<(), ViewError> {
+    change(ctx, watch, agent, Reachability::Healthy);
+    let slack = ctx.parameters.quiet_ms().saturating_mul(STALE_PERIODS);
+    set_deadline(ctx, watch, slack)
+}
+
+/// Makes a source absent. Its row stays until its reports are too old, so that no copy of a report brings it back.
+pub(crate) fn retire(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<(), ViewError> {
+    change(ctx, watch, None, Reachability::Absent);
+    let slack = ctx.parameters.max_age_ms.saturating_add(ctx.parameters.ahead_ms);
+    set_deadline(ctx, watch, slack)
+}
+
+/// Deletes the row and the deadline of a removed agent.
+pub(crate) fn forget(ctx: &mut BlockContext<'_>, agent: &AgentRow) -> Result<(), ViewError> {
+    let mut watch = watch_of(agent);
+    dequeue(ctx, &mut watch)?;
+    change(ctx, &mut watch, Some(agent), Reachability::Absent);
+    ctx.state.delete::<AgentRow>(keys::agent(agent.peer.path.as_str()))
+}
+
+fn change(ctx: &mut BlockContext<'_>, watch: &mut Watch, agent: Option<&AgentRow>, to: Reachability) {
+    let from = std::mem::replace(&mut watch.reachability, to);
+    if from != to {
+        ctx.audit.push(AuditEntry::Agent(AgentChange { agent: watch.path.clone(), from, to }));
+        outbound::emit_agent(ctx, watch, from, agent);
+    }
+}
+
+fn set_deadline(ctx: &mut BlockContext<'_>, watch: &mut Watch, slack_ms: u64) -> Result<(), ViewError> {
+    watch.deadline_ms = clock(ctx)?.now_ms.saturating_add(slack_ms);
+    if watch.queued_ms.is_some_and(|queued| queued > watch.deadline_ms) {
+        dequeue(ctx, watch)?;
+    }
+    enqueue(ctx, watch)
+}
+
+fn dequeue(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<(), ViewError> {
+    match watch.queued_ms.take() {
+        Some(queued) => ctx.state.delete::<AgentDue>(keys::agent_due(queued, watch.path.as_str())),
+        None => Ok(()),
+    }
+}
+
+/// Queues the deadline, unless it has an earlier entry.
+fn enqueue(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<(), ViewError> {
+    if watch.queued_ms.is_some() {
+        return Ok(());
+    }
+    let at_ms = watch.deadline_ms;
+    watch.queued_ms = Some(at_ms);
+    let path = watch.path.clone();
+    ctx.state.put(keys::agent_due(at_ms, path.as_str()), AgentDue { at_ms, path })?;
+
+    let before = clock(ctx)?;
+    let next_ms = Some(before.next_ms.map_or(at_ms, |next| next.min(at_ms)));
+    ctx.state.put(keys::single(Space::AgentClock), AgentClock { next_ms, set_ms: ctx.now_ms, ..before })
+}
+
+fn watch_of(agent: &AgentRow) -> Watch {
+    let AgentRow { reachability, deadline_ms, queued_ms, .. } = *agent;
+    Watch { path: agent.peer.path.clone(), reachability, deadline_ms, queued_ms }
+}
+
+fn store(ctx: &mut BlockContext<'_>, agent: AgentRow, watch: Watch) -> Result<(), ViewError> {
+    let Watch { path, reachability, deadline_ms, queued_ms } = watch;
+    ctx.state.put(keys::agent(path.as_str()), AgentRow { reachability, deadline_ms, queued_ms, ..agent })
+}

@@ -1,0 +1,134 @@
+//! Decides whether the rule for an offence is made, pending or left out. See `docs/reference/effects.md`, section 12.
+//!
+//! Each policy and key has a budget for IPv4, for IPv6, for other kinds, and for each /48. A flood therefore holds back
+//! only rules like its own.
+
+use cybermesh_model::policy::{Policy, PolicyId};
+use cybermesh_model::protected::{is_wider, site_of};
+use cybermesh_model::rows::{Activity, Held, Origin, PendingRule, RuleRow, keys};
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::Digest;
+use cybermesh_proto::wire::Text;
+
+use super::{pending, room, rule};
+use crate::context::BlockContext;
+
+/// A /48 gets 16 rules of a budget. Its owner has 65,536 /64s, so only a rule for the whole /48 would stop it.
+const SITE_RULES_MAX: u64 = 16;
+
+/// The fate of the rule for an offence.
+#[derive(Clone, Copy)]
+pub(crate) enum Fate {
+    /// The rule is now in force, or pending for this reason.
+    Stored(Option<Held>),
+    /// A better rule is in force or pending.
+    Needless,
+    /// A limit holds the rule back, and nothing has changed.
+    Dropped,
+}
+
+/// Changes the row with the activity of a policy for a tenant.
+pub(crate) fn record(
+    ctx: &mut BlockContext<'_>,
+    tenant: &str,
+    policy: &PolicyId,
+    change: impl FnOnce(&mut Activity),
+) -> Result<(), ViewError> {
+    ctx.state.update(&keys::activity(tenant, policy), |activity: &mut Activity| {
+        activity.policy.clone_from(policy);
+        change(activity);
+    })
+}
+
+/// Stores the rule of a policy that wants it in force, as far as the budgets of `holders` allow. Two keys that agree
+/// in a score hold a budget together, so that neither can spend what the other has with a third.
+pub(crate) fn admit(
+    ctx: &mut BlockContext<'_>,
+    policy: &Policy,
+    holders: &[Digest],
+    mut row: RuleRow,
+) -> Result<Fate, ViewError> {
+    match ctx.state.get::<RuleRow>(&row.key())? {
+        Some(standing) if standing.expires_ms >= row.expires_ms => return Ok(Fate::Needless),
+        Some(standing) if room::is_same(standing, &row) => return store(ctx, policy, row, None),
+        _ if is_wider(&row.subject, 24, 64) || row.subject.is_wildcard() => {
+            return store(ctx, policy, row, Some(Held::TooWide));
+        }
+        _ => {}
+    }
+
+    let mut budgets = Vec::new();
+    let mut family = if row.subject.net().is_some() { "ipv4" } else { "other" };
+    if let Some(site) = site_of(&row.subject) {
+        let key = keys::budget(row.scope.as_str(), &policy.id, holders, site.value.as_str());
+        if ctx.spent(&key)? >= SITE_RULES_MAX {
+            // The withdrawal of an offer would not find a pending rule for another subject.
+            if row.origin == Origin::Policy && !ctx.in_force(row.scope.as_str())?.spares(&site) {
+                row.subject = site;
+            }
+            return store(ctx, policy, row, Some(Held::Crowded));
+        }
+        budgets.push(key);
+        family = "ipv6";
+    }
+
+    let key = keys::budget(row.scope.as_str(), &policy.id, holders, family);
+    let fate = if ctx.spent(&key)? < policy.max_blocks.into() {
+        budgets.push(key);
+        store(ctx, policy, row, None)?
+    } else {
+        store(ctx, policy, row, Some(Held::TooMany))?
+    };
+    if matches!(fate, Fate::Stored(_)) {
+        budgets.into_iter().try_for_each(|key| ctx.spend(key))?;
+    }
+    Ok(fate)
+}
+
+/// Stores an automatic rule if it has room. With `held`, the rule is pending.
+pub(crate) fn store(
+    ctx: &mut BlockContext<'_>,
+    policy: &Policy,
+    mut row: RuleRow,
+    held: Option<Held>,
+) -> Result<Fate, ViewError> {
+    if held.is_some() && row.origin == Origin::Shared {
+        // Each further offer would otherwise propose an approved rule again.
+        let requested = keys::requested_rule(&row.subject, row.scope.as_str(), row.action.into());
+        if ctx.state.get::<RuleRow>(&requested)?.is_some() {
+            return Ok(Fate::Needless);
+        }
+    }
+    let standing = ctx.state.get::<RuleRow>(&row.key())?.cloned();
+    let earlier = ctx.state.get::<PendingRule>(&keys::pending(&row))?.cloned();
+    let has_room = match (held, &earlier) {
+        // A clause asks again and again while a limit holds its rule back.
+        (Some(held), Some(earlier)) if held.is_limit() && held == earlier.held => return Ok(Fate::Dropped),
+        // `rule approve --policy` must still find a rule that only the budget has held back.
+        (Some(Held::Policy | Held::Doubted), Some(earlier)) if earlier.held == Held::TooMany => {
+            return Ok(Fate::Needless);
+        }
+        (Some(held), _) => pending::put(ctx, row.clone(), held)?,
+        (None, _) => room::fits(ctx, &row, standing.as_ref(), None)?,
+    };
+    if !has_room {
+        let tenant = Text::new(row.scope.as_str()).ok_or(ViewError::Bound("a tenant"))?;
+        ctx.left_out.insert((tenant, row.subject));
+        return Ok(Fate::Dropped);
+    }
+
+    if held.is_none() {
+        if let Some(earlier) = earlier {
+            pending::withdraw(ctx, &earlier.rule, earlier.held, Some("a real rule replaces it"))?;
+        }
+        row.height = standing.as_ref().map_or(row.height, |standing| standing.height);
+        rule::put(ctx, &row)?;
+    }
+    record(ctx, row.scope.as_str(), &policy.id, |activity| match held {
+        Some(Held::TooWide) => activity.too_wide = activity.too_wide.saturating_add(1),
+        Some(Held::TooMany | Held::Crowded) => activity.too_many = activity.too_many.saturating_add(1),
+        None if standing.is_none() => activity.blocks = activity.blocks.saturating_add(1),
+        _ => {}
+    })?;
+    Ok(Fate::Stored(held))
+}

@@ -1,0 +1,58 @@
+//! Deletes the rules, pending rules, markers, budgets and offers whose time is over, and settles changed offers.
+
+use cybermesh_model::history::{ChangeKind, ChangedRule};
+use cybermesh_model::rows::{Budget, Due, Offer, PendingRule, RuleRow, Space, keys};
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::message::pb::control::v1::RuleEnding;
+
+use super::{command, pending, rule, shared};
+use crate::context::BlockContext;
+
+/// Handles the due entries after `ctx.settled_ms`, oldest first.
+pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+    let settled = ctx.settled_ms;
+    let mut from = keys::due_from(settled.saturating_add(1));
+    let below = keys::due_from(ctx.now_ms.saturating_add(1));
+    for _ in 0..ctx.protocol.expiries_max {
+        let Some(key) = ctx.state.first::<Due>((&from, &below))? else {
+            ctx.settled_ms = settled.max(ctx.now_ms);
+            return Ok(());
+        };
+        from = keys::successor(&key);
+        let due = ctx.state.get_required::<Due>(&key)?.clone();
+        // More entries may be due in the same millisecond.
+        ctx.settled_ms = due.at_ms.saturating_sub(1);
+        ctx.state.delete::<Due>(key)?;
+        expire(ctx, due.key.as_slice())?;
+    }
+    Ok(())
+}
+
+fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
+    match Space::of(key) {
+        Some(Space::Markers) => command::expire(ctx, key),
+        Some(Space::Budgets) => ctx.state.delete::<Budget>(key.to_vec()),
+        Some(Space::Offers) => ctx.state.delete::<Offer>(key.to_vec()),
+        Some(Space::Subjects) => shared::settle(ctx, key),
+        Some(Space::Pending) => {
+            let found = ctx.state.get_required::<PendingRule>(key)?.clone();
+            ctx.changed_rules.push(ChangedRule::new(ChangeKind::Expired, &found.rule, Some(found.held)));
+            pending::delete(ctx, &found.rule)
+        }
+        // The scenario `all-halt` plants a fault by changing this text in a copy of a debug build.
+        _ if cfg!(debug_assertions) && std::hint::black_box("planted expiry fault: 0").ends_with('1') => {
+            Err(ViewError::Bound("a planted fault"))
+        }
+        _ => {
+            let row = ctx.state.get_required::<RuleRow>(key)?.clone();
+            rule::end(ctx, &row, RuleEnding::Expired)
+        }
+    }
+}
+
+/// Returns the time of the earliest entry, in ms.
+pub(crate) fn next(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewError> {
+    let (from, below) = (keys::due_from(ctx.settled_ms.saturating_add(1)), keys::below(Space::Due, None).1);
+    let Some(key) = ctx.state.first::<Due>((&from, &below))? else { return Ok(None) };
+    Ok(Some(ctx.state.get_required::<Due>(&key)?.at_ms))
+}

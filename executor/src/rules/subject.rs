@@ -1,0 +1,95 @@
+//! Changes the rows of subjects, and publishes their scores. See `docs/reference/effects.md`, section 4.
+//!
+//! Most events only read their subject's row. [`change`] is the only way to write one.
+
+use cybermesh_model::rows::keys;
+use cybermesh_model::score::{ENTRIES_MAX, Entry, PublishedScore, SubjectRow, weight};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::message::pb::control::v1::Reputation;
+use smallvec::SmallVec;
+
+use crate::context::secret::Purpose;
+use crate::context::state::Place;
+use crate::context::{BlockContext, EventContext, outbound};
+use crate::registry;
+
+/// Loads a subject's row.
+pub(crate) fn place(ctx: &mut BlockContext<'_>, tenant: &str, subject: &Subject) -> Result<Place, ViewError> {
+    ctx.state.place::<SubjectRow>(&keys::inline_score(tenant, subject))
+}
+
+/// Returns the entries of a loaded row.
+pub(crate) fn entries<'c>(ctx: &'c BlockContext<'_>, place: Place) -> &'c [Entry] {
+    ctx.state.subjects.at(place).map_or(&[], |row| &row.entries)
+}
+
+/// Returns whether a rule that this event causes may be offered to partners.
+pub(crate) fn is_shareable(ctx: &BlockContext<'_>, place: Place, input: &EventContext<'_>) -> bool {
+    !input.is_restricted() && ctx.state.subjects.at(place).is_none_or(|row| !row.is_restricted)
+}
+
+/// Changes a row, and creates it if it is missing.
+pub(crate) fn change(ctx: &mut BlockContext<'_>, place: Place, change: impl FnOnce(&mut SubjectRow)) {
+    ctx.state.subjects.update(place, |row| {
+        row.ages_from_ms = row.ages_from_ms.max(ctx.now_ms);
+        change(row);
+    });
+}
+
+/// Removes the entries of stolen keys, and returns the entry of any key of this owner, so
+/// that a renewed key does not agree with its predecessor.
+pub(crate) fn sift(
+    ctx: &mut BlockContext<'_>,
+    place: Place,
+    owner: &str,
+) -> Result<Option<Entry>, ViewError> {
+    let mut own = None;
+    for entry in SmallVec::<[Entry; ENTRIES_MAX]>::from_slice(entries(ctx, place)) {
+        let key = registry::row(ctx, &entry.kid)?;
+        if key.stolen {
+            change(ctx, place, |row| row.entries.retain(|other| *other != entry));
+        } else if key.subject.as_str() == owner {
+            own = Some(entry);
+        }
+    }
+    Ok(own)
+}
+
+/// Makes a finding the entry of its producer, if the finding is strong enough.
+pub(crate) fn add(
+    ctx: &mut BlockContext<'_>,
+    place: Place,
+    input: &EventContext<'_>,
+    own: Option<&Entry>,
+    conduct_bp: u64,
+) {
+    let event = input.signed.event();
+    let severity = ctx.parameters.severity(event.severity_id);
+    let weight = weight(severity, event.confidence_bp.into(), input.producer.standing_bp.into(), conduct_bp);
+    let finding = Entry { kid: input.producer.kid, event: input.id, weight, at_ms: input.at_ms };
+
+    let empty = SubjectRow::default();
+    let row = ctx.state.subjects.at(place).unwrap_or(&empty);
+    if let Some(entries) = row.entries_with(finding, own, ctx.now_ms, &ctx.parameters) {
+        change(ctx, place, |row| {
+            row.entries = entries;
+            row.is_restricted |= input.is_restricted();
+        });
+    }
+}
+
+/// Publishes the changed scores that have left the band that consumers extrapolate.
+pub(crate) fn publish(ctx: &mut BlockContext<'_>) {
+    let BlockContext { state, records, secret, parameters, height, now_ms, .. } = ctx;
+    let (now_ms, half_life) = (*now_ms, parameters.half_life_ms);
+    let mut message = Reputation::default();
+    state.subjects.for_each_changed(|key, row| {
+        if !row.published.is_outdated(row.score(now_ms, parameters).bp, now_ms, half_life) {
+            return;
+        }
+        row.published = PublishedScore::new(now_ms, half_life, |at| row.score(at, parameters).bp);
+        let nonce = secret.nonce(Purpose::Record, *height, records.len() as u64);
+        records.extend(outbound::reputation_record(&mut message, key, row, parameters, &nonce.0));
+    });
+}

@@ -1,0 +1,274 @@
+//! The task of one HTTP source: it maps the queued requests, numbers their events in batches, and keeps several
+//! batches in flight.
+//!
+//! The task accepts a request only while a node answers and any reader has a key. It then finishes all its records, even
+//! if the client has left. A request that was not accepted has given no event, so its client can repeat it. Only a crash or a stop with
+//! events in flight leaves a gap in the sequence numbers.
+
+use std::collections::BTreeMap;
+use std::iter::Enumerate;
+use std::sync::Arc;
+
+use cybermesh_client::submitter::{Fate, StreamState, Submitter};
+use cybermesh_client::{Counter, Pipeline, Place, UnsignedEvent, unused_seq};
+use cybermesh_kafka::source::Record;
+use cybermesh_proto::{Code, Kid, Refusal};
+use cybermesh_service::Failure;
+use cybermesh_service::process::blocking;
+use cybermesh_service::time::now_ms;
+use serde::Serialize;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::time::timeout_at;
+
+use super::body::Records;
+use crate::DirectSource;
+use crate::encryption::{BatchKeys, Encryptor, names};
+use crate::mapping::Fields;
+
+/// A batch ends after 16,384 records, so that its events do not wait behind a flood of filtered records.
+const BATCH_RECORDS_MAX: usize = 16_384;
+/// A report lists 8 events and 4 refusals of 320 bytes, because Fluent Bit reads only 4 KiB of an answer.
+const LISTED_EVENTS_MAX: usize = 8;
+const LISTED_REFUSALS_MAX: usize = 4;
+const DETAIL_BYTES_MAX: usize = 320;
+
+/// A request that waits for its turn, or whose records are being mapped.
+pub(crate) struct Request {
+    pub(crate) records: Enumerate<Records>,
+    /// The headers and the time of arrival, which all records share.
+    pub(crate) envelope: Record,
+    /// The signal that the task takes the request. The client's handler withdraws the request by closing the channel.
+    pub(crate) accepted: Option<oneshot::Sender<()>>,
+    pub(crate) report: watch::Sender<Report>,
+    pub(crate) _memory: OwnedSemaphorePermit,
+}
+
+/// The account of a request, and the body of its answer.
+#[derive(Clone, Default, Serialize)]
+pub(crate) struct Report {
+    pub(crate) records: usize,
+    pub(crate) filtered: usize,
+    pub(crate) refused: usize,
+    /// The records that are not mapped yet, and the events that are not final.
+    pub(crate) pending: usize,
+    /// The number of final events for each outcome.
+    pub(crate) outcomes: BTreeMap<String, usize>,
+    pub(crate) events: Vec<Decided>,
+    pub(crate) refusals: Vec<Refused>,
+}
+
+#[derive(Clone, Serialize)]
+pub(crate) struct Decided {
+    record: usize,
+    pub(crate) id: String,
+    outcome: String,
+    height: u64,
+}
+
+#[derive(Clone, Serialize)]
+pub(crate) struct Refused {
+    record: usize,
+    #[serde(serialize_with = "code_name")]
+    pub(crate) code: Code,
+    pub(crate) detail: String,
+}
+
+fn code_name<S: serde::Serializer>(code: &Code, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(code.name())
+}
+
+impl Report {
+    fn add_mapped(&mut self, events: usize) {
+        self.pending = self.pending.saturating_add(events).saturating_sub(1);
+        self.filtered = self.filtered.saturating_add(usize::from(events == 0));
+    }
+
+    fn add_decided(&mut self, event: Decided) {
+        self.pending = self.pending.saturating_sub(1);
+        let count = self.outcomes.entry(event.outcome.clone()).or_default();
+        *count = count.saturating_add(1);
+        if self.events.len() < LISTED_EVENTS_MAX {
+            self.events.push(event);
+        }
+    }
+
+    fn add_refused(&mut self, record: usize, Refusal { code, note, .. }: &Refusal) {
+        self.pending = self.pending.saturating_sub(1);
+        self.refused = self.refused.saturating_add(1);
+        if self.refusals.len() < LISTED_REFUSALS_MAX {
+            let detail = note.split_at(note.floor_char_boundary(DETAIL_BYTES_MAX)).0.to_owned();
+            self.refusals.push(Refused { record, code: *code, detail });
+        }
+    }
+}
+
+/// An event that waits for its sequence number.
+struct Mapped {
+    fields: Fields,
+    /// The index of the record in its request.
+    record: usize,
+    report: watch::Sender<Report>,
+}
+
+impl Mapped {
+    fn refuse(&self, source: &DirectSource, refusal: &Refusal) {
+        source.mapping.tally().refuse_event();
+        self.report.send_modify(|report| report.add_refused(self.record, refusal));
+    }
+}
+
+/// The work that has no sequence numbers yet.
+struct Backlog {
+    source: Arc<DirectSource>,
+    requests: mpsc::Receiver<Request>,
+    current: Option<Request>,
+    mapped: Vec<Mapped>,
+}
+
+impl Backlog {
+    /// Maps records until `room` events wait, or no request does. The function blocks.
+    fn fill(mut self, room: usize) -> Self {
+        for _ in 0..BATCH_RECORDS_MAX {
+            if self.mapped.len() >= room {
+                break;
+            }
+            let Some(mut request) = self.current.take().or_else(|| self.requests.try_recv().ok()) else {
+                break;
+            };
+            let is_withdrawn = request.accepted.take().is_some_and(|accepted| accepted.send(()).is_err());
+            if !is_withdrawn && let Some((record, value)) = request.records.next() {
+                request.envelope.value = Some(value.into());
+                self.map(record, &request);
+                self.current = Some(request);
+            }
+        }
+        self
+    }
+
+    /// Fills the next batch. While the pipeline gathers, further requests join a batch that has no critical event.
+    async fn gather(mut self, pipeline: &Pipeline<Vec<Mapped>>) -> Result<Self, Failure> {
+        let room = pipeline.room();
+        loop {
+            self = blocking(move || self.fill(room)).await?;
+            let is_urgent = self.mapped.iter().any(|mapped| Place::of(&mapped.fields.event) == Place::Last);
+            let is_closed = is_urgent || self.current.is_some() || self.mapped.len() >= room;
+            let Some(until) = pipeline.gathers_until().filter(|_| !is_closed) else { return Ok(self) };
+            let Ok(Some(request)) = timeout_at(until, self.requests.recv()).await else { return Ok(self) };
+            self.current = Some(request);
+        }
+    }
+
+    /// Numbers up to `room` events from `next_seq`, and refuses those that the nodes would refuse.
+    fn number(
+        &mut self,
+        room: usize,
+        (kid, mut next_seq): (Kid, u64),
+        state: &StreamState,
+        keys: &BatchKeys,
+    ) -> (Vec<UnsignedEvent>, Vec<Mapped>) {
+        let (mut events, mut batch) = (Vec::new(), Vec::new());
+        for mapped in self.mapped.drain(..self.mapped.len().min(room)) {
+            match keys.number(mapped.fields.clone(), (kid, self.source.stream, next_seq), |event| {
+                state.check(event)
+            }) {
+                Ok(event) => {
+                    next_seq = next_seq.saturating_add(1);
+                    events.push(event);
+                    batch.push(mapped);
+                }
+                Err(refusal) => mapped.refuse(&self.source, &refusal),
+            }
+        }
+        (events, batch)
+    }
+
+    fn map(&mut self, record: usize, Request { envelope, report, .. }: &Request) {
+        match self.source.mapping.events(envelope) {
+            Ok(events) => {
+                report.send_modify(|report| report.add_mapped(events.len()));
+                self.mapped.extend(events.into_iter().map(|fields| Mapped {
+                    fields,
+                    record,
+                    report: report.clone(),
+                }));
+            }
+            Err(refusal) => report.send_modify(|report| report.add_refused(record, &refusal)),
+        }
+    }
+}
+
+/// Serves the queue of a source until its sender is dropped.
+pub(crate) async fn submit_batches(
+    source: Arc<DirectSource>,
+    submitter: Submitter,
+    encryptor: Encryptor,
+    mut counter: Counter,
+    requests: mpsc::Receiver<Request>,
+) -> Result<(), Failure> {
+    let kid = submitter.kid();
+    let mut pipeline = Pipeline::<Vec<Mapped>>::default();
+    let mut backlog = Backlog { source: Arc::clone(&source), requests, current: None, mapped: Vec::new() };
+    let mut progress_ms = u64::MAX;
+    loop {
+        let has_work = backlog.current.is_some() || !backlog.mapped.is_empty();
+        let can_send = has_work && pipeline.room() > 0;
+        progress_ms = if has_work || !pipeline.is_idle() { progress_ms.min(now_ms()) } else { u64::MAX };
+        source.mapping.tally().finish_until(progress_ms);
+        tokio::select! {
+            biased;
+            Some(to_renumber) = pipeline.finished() => {
+                backlog.mapped.extend(to_renumber?);
+                progress_ms = now_ms();
+                continue;
+            }
+            request = backlog.requests.recv(), if !has_work => {
+                let Some(request) = request else { return Ok(()) };
+                backlog.current = Some(request);
+                continue;
+            }
+            () = std::future::ready(()), if can_send => {}
+        }
+        let mut state = submitter.state().await;
+        encryptor.wait(&mut state, Vec::new(), async || submitter.state().await).await;
+        backlog = backlog.gather(&pipeline).await?;
+        let names = names(backlog.mapped.iter().map(|mapped| &mapped.fields));
+        let keys = encryptor.wait(&mut state, names, async || submitter.state().await).await;
+        let highest_seq = state.stream.top;
+        let first_seq = unused_seq(counter.next_seq, highest_seq);
+        let (events, batch) = backlog.number(pipeline.room(), (kid, first_seq), &state, &keys);
+        let Some(next_seq) = events.last().map(|last| last.seq.saturating_add(1)) else { continue };
+        if first_seq != counter.next_seq {
+            tracing::warn!(event = "gateway_numbers_skipped", source = source.name.as_str(), highest_seq);
+        }
+        counter = blocking(move || counter.advance_to(next_seq).map(|()| counter)).await??;
+        let source = Arc::clone(&source);
+        let submitter = submitter.clone();
+        pipeline.send(events, |events| async move {
+            let fates = submitter.settle(&events).await?;
+            Ok(report_fates(&source, batch, events, fates))
+        });
+    }
+}
+
+/// Reports the fates of a batch to its requests. Returns the events whose numbers another program has used.
+fn report_fates(
+    source: &DirectSource,
+    batch: Vec<Mapped>,
+    events: Vec<UnsignedEvent>,
+    fates: Vec<Fate>,
+) -> Vec<Mapped> {
+    let mut to_renumber = Vec::new();
+    for ((mapped, event), fate) in batch.into_iter().zip(events).zip(fates) {
+        match fate {
+            Fate::Decided { outcome, height } => {
+                let (record, id, outcome) = (mapped.record, event.id.to_string(), outcome.to_string());
+                mapped
+                    .report
+                    .send_modify(|report| report.add_decided(Decided { record, id, outcome, height }));
+            }
+            Fate::Refused(refusal) => mapped.refuse(source, &refusal),
+            Fate::NumberTaken => to_renumber.push(mapped),
+        }
+    }
+    to_renumber
+}

@@ -1,0 +1,275 @@
+//! The gateway as a member of its consumer group. Each assigned partition has a thread, and waits for no other partition.
+//!
+//! Only the polling thread commits, and it stops all partitions at each rebalance. The broker would otherwise accept a late
+//! commit for a partition that has moved.
+
+pub(crate) mod numbers;
+pub(crate) mod partition;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Group, KafkaError, Polled, Rebalance, TopicPartition};
+use cybermesh_service::Failure;
+use cybermesh_service::time::now_ms;
+use futures::FutureExt as _;
+use partition::{Assignment, Mailbox, follow};
+
+use crate::delivery::{Delivery, Running, spawn};
+use crate::{STREAMS_MAX, Settings, Source};
+
+/// The member waits 10 ms for a record, which is the longest delay of a commit.
+const POLL_WAIT: Duration = Duration::from_millis(10);
+/// One poll ends at 2 MiB, and so does the queue of a partition. A larger backlog waits in Kafka.
+const QUEUE_BYTES: usize = 2 * 1024 * 1024;
+/// A stopping member waits 5 s for its events, which is half of the time that Docker allows.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// An idle member checks its offsets once a second.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A member without a partition of a topic asks every 30 s whether the topic exists. The question blocks the member.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// An error that ends a [`Member`]. A new member resumes at the last commit.
+#[derive(Debug, thiserror::Error)]
+pub enum GatewayError {
+    /// The broker is unreachable or refused a request.
+    #[error(transparent)]
+    Kafka(#[from] KafkaError),
+    /// The position in a partition is outside its log.
+    #[error("records have expired before the gateway read them, or a source topic was replaced")]
+    OutOfRange,
+    /// The group has lost the offset of an assigned partition, so the client's position may belong to another log.
+    #[error(
+        "the group has lost its offset in {0}, which was probably deleted; the gateway starts the topic anew"
+    )]
+    OffsetLost(String),
+    /// A new member would not help.
+    #[error("{0}")]
+    Fatal(Failure),
+}
+
+/// Returns the delivery for one stream of a source.
+type OpenStream<'a> = Box<dyn Fn(&Source, u32) -> Result<Delivery, Failure> + 'a>;
+
+/// An assigned partition.
+struct Partition {
+    thread: Running,
+    mailbox: Arc<Mailbox>,
+    /// The offset of the next record to fetch, once the thread has committed its start.
+    next_offset: Option<u64>,
+}
+
+/// A member of the consumer group.
+pub struct Member<'a> {
+    settings: &'a Settings,
+    open: OpenStream<'a>,
+    partitions: BTreeMap<TopicPartition, Partition>,
+    /// The partitions that the client fetches.
+    fetched: Vec<TopicPartition>,
+    checked_at: Instant,
+    probed_at: Instant,
+    group: Group,
+}
+
+impl<'a> Member<'a> {
+    /// Joins the group. `open` returns the delivery for one stream of a source.
+    pub fn join(
+        connection: &Connection,
+        settings: &'a Settings,
+        open: impl Fn(&Source, u32) -> Result<Delivery, Failure> + 'a,
+    ) -> Result<Self, GatewayError> {
+        let topics: Vec<_> = settings.sources.iter().map(|source| source.topic.as_str()).collect();
+        Ok(Self {
+            settings,
+            open: Box::new(open),
+            partitions: BTreeMap::new(),
+            fetched: Vec::new(),
+            checked_at: Instant::now(),
+            probed_at: Instant::now(),
+            group: Group::join(connection, &settings.group, &topics, true)?,
+        })
+    }
+
+    /// Returns whether the member has partitions, and has committed the start of each.
+    pub fn is_reading(&self) -> bool {
+        !self.partitions.is_empty()
+            && self.partitions.values().all(|partition| partition.next_offset.is_some())
+    }
+
+    /// Hands new records to the partitions, and makes their commits. An error consumes the member.
+    pub fn poll(mut self) -> Result<Self, GatewayError> {
+        let records = self.read()?;
+        let mut commits = BTreeMap::new();
+        for (tp, partition) in &mut self.partitions {
+            if let Some(Err(failure)) = partition.thread.as_mut().now_or_never() {
+                return Err(GatewayError::Fatal(failure));
+            }
+            commits.extend(partition.mailbox.lock().commit.take().map(|commit| (tp.clone(), commit)));
+        }
+        if !records.is_empty() || !commits.is_empty() || self.checked_at.elapsed() >= CHECK_INTERVAL {
+            self.check_offsets()?;
+            self.note_progress();
+        }
+
+        for (tp, record) in records {
+            let Some(Partition { mailbox, next_offset: Some(next_offset), .. }) =
+                self.partitions.get_mut(&tp)
+            else {
+                continue;
+            };
+            *next_offset = record.offset.saturating_add(1);
+            let mut mail = mailbox.lock();
+            mail.bytes = mail.bytes.saturating_add(record.memory_size());
+            mail.records.push(record);
+            mailbox.arrived.notify_one();
+        }
+
+        // A request with several partitions would hide the refusal of one.
+        for (tp, commit) in commits {
+            let Some(partition) = self.partitions.get_mut(&tp) else { continue };
+            partition.next_offset.get_or_insert(commit.offset);
+            self.group.commit(&BTreeMap::from([(tp, commit)]))?;
+            partition.mailbox.committed.notify_one();
+        }
+        self.fetch_partitions_with_room()?;
+        Ok(self)
+    }
+
+    /// Finishes the batches in flight, and leaves the group. An owner with another mapping would send their records again.
+    pub fn leave(mut self) -> Result<(), GatewayError> {
+        let began = Instant::now();
+        while began.elapsed() < LEAVE_TIMEOUT {
+            let mut is_sending = false;
+            for partition in self.partitions.values() {
+                let mut mail = partition.mailbox.lock();
+                mail.is_leaving = true;
+                is_sending |= mail.is_sending;
+            }
+            if !is_sending {
+                return Ok(());
+            }
+            self = self.poll()?;
+        }
+
+        let note = "events are still in flight; start once more before you change a mapping, or they may count twice";
+        tracing::warn!(event = "gateway_unfinished", note);
+        Ok(())
+    }
+
+    /// Returns the records that have arrived. A rebalance discards them, because their partitions may have moved.
+    fn read(&mut self) -> Result<Vec<(TopicPartition, Record)>, GatewayError> {
+        let mut records = Vec::new();
+        let mut bytes = 0_usize;
+        while bytes < QUEUE_BYTES {
+            let polled = self.group.poll(if records.is_empty() { POLL_WAIT } else { Duration::ZERO })?;
+            if let Some(rebalance) = self.group.take_rebalance() {
+                self.on_rebalance(rebalance)?;
+                return Ok(Vec::new());
+            }
+            match polled {
+                Polled::Record(tp, record) => {
+                    bytes = bytes.saturating_add(record.memory_size());
+                    records.push((tp, record));
+                }
+                Polled::OutOfRange => return Err(GatewayError::OutOfRange),
+                Polled::TopicDeleted => {
+                    let topics =
+                        Vec::from_iter(self.settings.sources.iter().map(|source| source.topic.as_str()))
+                            .join(", ");
+                    tracing::warn!(event = "gateway_read", error = "a source topic does not exist", topics);
+                }
+                Polled::Empty => break,
+            }
+        }
+        Ok(records)
+    }
+
+    fn fetch_partitions_with_room(&mut self) -> Result<(), KafkaError> {
+        let mut offsets = BTreeMap::new();
+        for (tp, partition) in &self.partitions {
+            if let Some(offset) = partition.next_offset
+                && partition.mailbox.lock().bytes < QUEUE_BYTES
+            {
+                offsets.insert(tp.clone(), offset);
+            }
+        }
+        if offsets.keys().ne(&self.fetched) {
+            self.group.read_from(&offsets)?;
+            self.fetched = offsets.into_keys().collect();
+        }
+        Ok(())
+    }
+
+    fn on_rebalance(&mut self, rebalance: Rebalance) -> Result<(), GatewayError> {
+        self.partitions.clear();
+        self.fetched.clear();
+        let Rebalance::Assigned(tps) = rebalance else { return Ok(()) };
+
+        self.check_partition_count()?;
+        let mut offsets = self.group.committed(&tps)?;
+        for tp in tps {
+            let Some(source) = self.settings.source(&tp.topic) else { continue };
+            let stream = source.stream(tp.partition).ok_or_else(too_many_partitions)?;
+            let (low, high) = self.group.watermarks(&tp)?;
+            let committed = offsets.remove(&tp);
+            let assignment =
+                Assignment { tp: tp.clone(), stream, begin: source.begin, committed, log: low..=high };
+
+            let delivery = (self.open)(source, stream).map_err(GatewayError::Fatal)?;
+            let mailbox = Arc::new(Mailbox::default());
+            let shared = Arc::clone(&mailbox);
+            let thread = spawn("kafka_partition", move || follow(assignment, delivery, shared))
+                .map_err(GatewayError::Fatal)?;
+            self.partitions.insert(tp, Partition { thread, mailbox, next_offset: None });
+        }
+        Ok(())
+    }
+
+    /// Fails if a source topic was recreated. The client may continue at its old offset without an error, but Kafka
+    /// deletes a group's offsets with their topic.
+    fn check_offsets(&mut self) -> Result<(), GatewayError> {
+        self.checked_at = Instant::now();
+        let committed = self.group.committed(self.partitions.keys())?;
+        for (tp, partition) in &self.partitions {
+            if partition.next_offset.is_some() && !committed.contains_key(tp) {
+                return Err(GatewayError::OffsetLost(tp.topic.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Publishes the progress of each source whose topic the broker serves. A standby member has no unread record.
+    fn note_progress(&mut self) {
+        let may_probe = self.probed_at.elapsed() >= PROBE_INTERVAL;
+        for Source { topic, mapping, .. } in &self.settings.sources {
+            let own = self.partitions.iter().filter(|(tp, _)| tp.topic == *topic);
+            let oldest_ms = own.map(|(_, own)| own.mailbox.lock().oldest_ms.unwrap_or_else(now_ms)).min();
+            if let Some(oldest_ms) = oldest_ms {
+                mapping.tally().finish_until(oldest_ms.min(now_ms()));
+            } else if may_probe && self.group.partitions(topic).is_ok_and(|all| !all.is_empty()) {
+                mapping.tally().finish_until(now_ms().saturating_add(PROBE_INTERVAL.as_millis() as u64));
+            }
+        }
+        if may_probe {
+            self.probed_at = Instant::now();
+        }
+    }
+
+    /// Fails if the source topics have more partitions than a key has streams.
+    fn check_partition_count(&self) -> Result<(), GatewayError> {
+        let mut keys: Vec<_> = self.settings.single_stream_keys().map(|key| (key, 1)).collect();
+        for source in &self.settings.sources {
+            keys.push((&source.key, self.group.partitions(&source.topic)?.len()));
+        }
+        let streams_of = |key| keys.iter().filter(|(other, _)| *other == key).map(|(_, count)| count).sum();
+        let count: usize = keys.iter().map(|(key, _)| streams_of(*key)).max().unwrap_or(0);
+        if count <= STREAMS_MAX as usize { Ok(()) } else { Err(too_many_partitions()) }
+    }
+}
+
+fn too_many_partitions() -> GatewayError {
+    let what = format!("the sources of one key have more partitions than its {STREAMS_MAX} streams");
+    GatewayError::Fatal(Failure::usage(what, "give some sources another `key`"))
+}

@@ -1,0 +1,110 @@
+//! The rule by which each owner of a Kafka partition gives a record the same number (ADR 0064). The module does no I/O.
+//!
+//! The numbers follow from the committed offset and its checkpoint, and an owner uses at most one window beyond them. An
+//! owner that cannot repeat this numbering first commits a checkpoint beyond that window. The broker refuses the commit
+//! of a former owner, which therefore never renumbers.
+
+use std::ops::RangeInclusive;
+
+use cybermesh_client::{WINDOW_EVENTS_MAX, unused_seq};
+use cybermesh_kafka::Committed;
+
+use crate::StartAt;
+use crate::chain::Conditions;
+use crate::cursor::{Checkpoint, Cursor, Origin, Position};
+
+const WINDOW: u64 = WINDOW_EVENTS_MAX as u64;
+
+/// The place of one owner in a partition. The owner commits each change before it sends another event.
+#[derive(Clone, Debug)]
+pub(crate) struct Numbering {
+    /// The offset of the first unfinished record.
+    pub(crate) offset: u64,
+    /// The origin is `MAPPING/CONDITIONS`, or only `MAPPING` while no event was sent under it.
+    pub(crate) checkpoint: Checkpoint,
+    /// The fingerprint of the mapping.
+    mapping: String,
+    /// The lowest number that no former owner can have used.
+    untouched_seq: u64,
+}
+
+impl Numbering {
+    /// Continues at a commit. `log` has the valid offsets. Returns `None` if the commit has no checkpoint of this key.
+    pub(crate) fn resume(committed: &Committed, log: &RangeInclusive<u64>, origin: &Origin) -> Option<Self> {
+        let checkpoint = Checkpoint::parse(&committed.metadata)?;
+        if checkpoint.origin.producer != origin.producer {
+            return None;
+        }
+
+        let offset = within(log, committed.offset);
+        if offset == committed.offset && checkpoint.origin == *origin {
+            return Some(Self::unused(offset, origin, checkpoint.next_seq));
+        }
+        let skipped = Self::unused(offset, origin, checkpoint.next_seq.saturating_add(WINDOW));
+        if offset == committed.offset && checkpoint.origin.mapping.starts_with(&origin.mapping) {
+            return Some(Self { checkpoint, ..skipped });
+        }
+        Some(skipped)
+    }
+
+    /// Begins without a checkpoint, beyond the chain's highest number and the events that may still be in flight.
+    pub(crate) fn begin(
+        committed: Option<&Committed>,
+        log: &RangeInclusive<u64>,
+        origin: &Origin,
+        begin: StartAt,
+        highest_seq: u64,
+    ) -> Self {
+        let offset = match committed {
+            Some(committed) => within(log, committed.offset),
+            // Kafka deletes a group's offsets with their topic, so only the chain can tell that a source is new.
+            None if highest_seq == 0 && begin == StartAt::Newest => *log.end(),
+            None => *log.start(),
+        };
+        Self::unused(offset, origin, unused_seq(1, highest_seq))
+    }
+
+    fn unused(offset: u64, origin: &Origin, next_seq: u64) -> Self {
+        let checkpoint = Checkpoint { origin: origin.clone(), next_seq };
+        Self { offset, checkpoint, mapping: origin.mapping.clone(), untouched_seq: next_seq }
+    }
+
+    pub(crate) fn committed(&self) -> Committed {
+        Committed { offset: self.offset, metadata: self.checkpoint.to_string() }
+    }
+
+    pub(crate) fn cursor(&self) -> Cursor {
+        let mut cursor = Cursor::new(Position(0, self.offset), self.checkpoint.origin.clone());
+        cursor.checkpoint.next_seq = self.checkpoint.next_seq;
+        cursor
+    }
+
+    /// Returns a new checkpoint if the next batch cannot follow from the present one. The result holds only while no batch
+    /// is in flight.
+    pub(crate) fn next_checkpoint(
+        &self,
+        conditions: &Conditions,
+        has_lost_numbers: bool,
+    ) -> Option<Checkpoint> {
+        let mapping = format!("{}/{}", self.mapping, conditions.fingerprint);
+        let origin = Origin { producer: self.checkpoint.origin.producer, mapping };
+        let window_end = self.checkpoint.next_seq.saturating_add(WINDOW);
+
+        let next_seq = if has_lost_numbers || conditions.highest_seq >= window_end {
+            unused_seq(window_end, conditions.highest_seq)
+        } else if origin != self.checkpoint.origin {
+            self.checkpoint.next_seq.max(self.untouched_seq)
+        } else {
+            return None;
+        };
+        Some(Checkpoint { origin, next_seq })
+    }
+}
+
+/// Returns the start of the log for an offset whose record has expired, or that belongs to a replaced log.
+fn within(log: &RangeInclusive<u64>, offset: u64) -> u64 {
+    if log.contains(&offset) { offset } else { *log.start() }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,165 @@
+//! The thread of one assigned Kafka partition. It gets its records from the group's member, and asks the member for each commit.
+
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Committed, TopicPartition};
+use cybermesh_service::Failure;
+use tokio::sync::Notify;
+
+use super::numbers::Numbering;
+use crate::StartAt;
+use crate::chain::Conditions;
+use crate::cursor::{Cursor, Origin, Position};
+use crate::delivery::{Delivery, Feed};
+use crate::tally::Tally;
+use crate::window::{Finished, Item, Window};
+
+/// The things that the member and the thread hand to each other.
+#[derive(Default)]
+pub(crate) struct Mail {
+    pub(crate) records: Vec<Record>,
+    /// The size of these records.
+    pub(crate) bytes: usize,
+    /// The commit for which the thread waits.
+    pub(crate) commit: Option<Committed>,
+    /// The member is about to leave, so the thread begins no further batch.
+    pub(crate) is_leaving: bool,
+    /// Events may be in flight.
+    pub(crate) is_sending: bool,
+    /// The arrival of the first unfinished record.
+    pub(crate) oldest_ms: Option<u64>,
+}
+
+/// The link between the member and the thread, for one assignment.
+#[derive(Default)]
+pub(crate) struct Mailbox {
+    mail: Mutex<Mail>,
+    pub(crate) arrived: Notify,
+    pub(crate) committed: Notify,
+}
+
+impl Mailbox {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Mail> {
+        self.mail.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A partition at the time of its assignment.
+pub(crate) struct Assignment {
+    pub(crate) tp: TopicPartition,
+    pub(crate) stream: u32,
+    pub(crate) begin: StartAt,
+    pub(crate) committed: Option<Committed>,
+    /// The first offset of the log, and the offset after its last record.
+    pub(crate) log: RangeInclusive<u64>,
+}
+
+/// Delivers the records of a partition without end. The first commit tells the member where to read.
+pub(crate) async fn follow(
+    assignment: Assignment,
+    delivery: Delivery,
+    mailbox: Arc<Mailbox>,
+) -> Result<(), Failure> {
+    let Assignment { tp, stream, begin, committed, log } = assignment;
+    // The stream is a part of each event, as the mapping is.
+    let mapping = format!("{stream}-{}", delivery.mapping.fingerprint());
+    let origin = Origin { producer: delivery.chain.producer(), mapping };
+    let numbering = match committed.as_ref().and_then(|committed| Numbering::resume(committed, &log, &origin))
+    {
+        Some(numbering) => numbering,
+        None => {
+            Numbering::begin(committed.as_ref(), &log, &origin, begin, delivery.chain.highest_seq().await)
+        }
+    };
+
+    let mut window = Window::new(numbering.cursor(), stream);
+    let mut feed = KafkaFeed { tp, numbering, mailbox };
+    feed.commit().await;
+    tracing::info!(
+        event = "gateway_resume",
+        topic = feed.tp.topic.as_str(),
+        partition = feed.tp.partition,
+        offset = feed.numbering.offset,
+        stream,
+        seq = feed.numbering.checkpoint.next_seq
+    );
+    loop {
+        feed.mailbox.arrived.notified().await;
+        delivery.drain(&mut feed, &mut window).await?;
+        feed.mailbox.lock().is_sending = false;
+        feed.mailbox.lock().oldest_ms = None;
+    }
+}
+
+struct KafkaFeed {
+    tp: TopicPartition,
+    numbering: Numbering,
+    mailbox: Arc<Mailbox>,
+}
+
+impl KafkaFeed {
+    fn may_send(&self, window: &Window) -> bool {
+        let mut mail = self.mailbox.lock();
+        mail.is_sending = !mail.is_leaving || window.has_batches();
+        !mail.is_leaving
+    }
+
+    /// Returns only if the broker has stored the commit. Otherwise the member stops this thread.
+    async fn commit(&self) {
+        self.mailbox.lock().commit = Some(self.numbering.committed());
+        self.mailbox.committed.notified().await;
+    }
+}
+
+impl Feed for KafkaFeed {
+    type Error = Failure;
+
+    async fn read(&mut self, _: &mut Cursor, _: Option<Position>) -> Result<Vec<Item>, Failure> {
+        let mut mail = self.mailbox.lock();
+        mail.bytes = 0;
+        let records = std::mem::take(&mut mail.records).into_iter();
+        Ok(records.map(|record| Item::new(Position(0, record.offset.saturating_add(1)), record)).collect())
+    }
+
+    async fn skip_numbers(&mut self, window: &mut Window, conditions: &Conditions) -> Result<bool, Failure> {
+        if !self.may_send(window) {
+            return Ok(false);
+        }
+
+        let Some(checkpoint) = self.numbering.next_checkpoint(conditions, window.has_lost_numbers) else {
+            return Ok(true);
+        };
+        if window.has_batches() {
+            return Ok(false);
+        }
+
+        self.numbering.checkpoint = checkpoint.clone();
+        self.commit().await;
+        window.cursor.checkpoint = checkpoint;
+        window.has_lost_numbers = false;
+        Ok(true)
+    }
+
+    /// The last commit has reserved the whole window.
+    async fn reserve(&mut self, _: &Cursor) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn finish(&mut self, cursor: &Cursor, finished: &Finished) -> Result<(), Failure> {
+        self.numbering.offset = cursor.after.1;
+        self.numbering.checkpoint.next_seq = finished.next_seq;
+        self.commit().await;
+        Ok(())
+    }
+
+    /// The member combines the partitions of a source.
+    fn note_oldest(&self, _: &Tally, arrived_ms: u64) {
+        self.mailbox.lock().oldest_ms = Some(arrived_ms);
+    }
+
+    fn place(&self, item: &Item) -> String {
+        format!("{}:{}:{}", self.tp.topic, self.tp.partition, item.record.offset)
+    }
+}

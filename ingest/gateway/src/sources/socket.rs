@@ -1,0 +1,246 @@
+//! Numbers and signs events for programs without ML-DSA: `POST /v1/sign` as HTTP/1.1 on a Unix socket.
+//!
+//! **Guarantees**: the source signs only well-formed events of the listed types, and logs each of them before it
+//! leaves. Two events never get the same sequence number, because each number is on disk before its event leaves. A
+//! refused request uses no number.
+//!
+//! **Crashes**: a crash between that write and the response leaves a hole in the stream, which the chain reports.
+//! Without its counter file, the source asks the chain, and never begins at 1 by itself.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::post;
+use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
+use cybermesh_proto::event::{Bundle, SignedEvent};
+use cybermesh_proto::event_type::is_covered;
+use cybermesh_proto::limits::{BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX};
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
+use cybermesh_service::listen::accept;
+use cybermesh_service::problem::Problem;
+use cybermesh_service::time::{now_ms, now_us, utc_from_ms};
+use cybermesh_service::{Exit, Failure, traces};
+use futures::stream;
+use rustix::fs::Mode;
+use rustix::process::umask;
+use serde_json::{Map, Value, json};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::SocketSource;
+use crate::encryption::Encryptor;
+use crate::keys::Key;
+
+/// A socket serves 64 connections, whose requests take 24 MiB at most. Further clients wait in the socket's queue.
+const CONNECTIONS_MAX: usize = 64;
+/// A client has 10 s for the body of a request.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The gateway's key with the counter of one stream.
+pub(crate) struct StreamSigner {
+    pub(crate) key: Arc<Key>,
+    pub(crate) encryptor: Encryptor,
+    pub(crate) source: SocketSource,
+    /// The network and the tenant of an event that names none.
+    pub(crate) defaults: [(&'static str, String); 2],
+    pub(crate) counter: Counter,
+}
+
+impl StreamSigner {
+    /// Gives an event its stream, its sequence number and the defaults.
+    fn complete(&self, mut fields: Map<String, Value>, seq: u64) -> Result<Draft, Failure> {
+        for (name, number) in [("stream", u64::from(self.counter.stream)), ("seq", seq)] {
+            if fields.insert(name.to_owned(), number.into()).is_some() {
+                return Err(Failure::usage(format!("the gateway assigns {name}"), "leave the field out"));
+            }
+        }
+        for (name, default) in &self.defaults {
+            fields.entry(*name).or_insert_with(|| default.as_str().into());
+        }
+        if let Some(event_type) = fields.get("type").and_then(Value::as_str)
+            && !is_covered(self.source.types.iter().map(String::as_str), event_type)
+        {
+            let what = format!("this socket does not sign the type {event_type}");
+            return Err(Failure::usage(what, "list the type in `types` of the source"));
+        }
+        Draft::from_value(Value::Object(fields)).map_err(|failure| self.unquoted(failure))
+    }
+
+    /// Drops the parser's words if the source encrypts, because they quote a misplaced payload.
+    fn unquoted(&self, failure: Failure) -> Failure {
+        match self.source.encrypt_for {
+            Some(_) => Failure::usage("invalid event JSON", "`cybermesh event sign` names the mistake"),
+            None => failure,
+        }
+    }
+
+    /// Signs the events of an event file without streams and sequence numbers, as one bundle.
+    fn sign(&mut self, json: &[u8]) -> Result<Bundle, Failure> {
+        let start_us = now_us();
+        let (mut drafts, mut next_seq) = (Vec::new(), self.counter.next_seq);
+        // One event too many is enough for the refusal.
+        for fields in serde_json::Deserializer::from_slice(json).into_iter().take(BUNDLE_EVENTS_MAX + 1) {
+            let invalid = |error| {
+                Failure::usage(format!("invalid event JSON: {error}"), "send JSON objects, in no array")
+            };
+            drafts.push(self.complete(fields.map_err(|error| self.unquoted(invalid(error)))?, next_seq)?);
+            next_seq = next_seq.saturating_add(1);
+        }
+        // A socket also works without a node. The chain applies the rules in any case.
+        let rules = self.key.deny_clauses().unwrap_or_default();
+        let keys = self.encryptor.keys(&self.key.readers(), &[])?;
+        let bundle = Draft::sign_for(keys.present_reader().as_ref(), drafts, &self.key.signer.keys, &rules)?;
+        if bundle.received().len() > BUNDLE_BYTES_SAFE {
+            return Err(Failure::usage(
+                "the bundle has more than 128 KiB",
+                "send fewer events in one request",
+            ));
+        }
+        self.counter.advance_to(next_seq)?;
+        for signed in bundle.events() {
+            log_signed(signed, start_us);
+        }
+        Ok(bundle)
+    }
+}
+
+fn log_signed(signed: &SignedEvent, start_us: u64) {
+    let event = signed.event();
+    let line = json!({
+        "at": utc_from_ms(now_ms()),
+        "signed": signed.id().to_string(),
+        "type": event.r#type,
+        "tenant": event.tenant,
+        "subject": format!("{} {}", event.entity_kind, event.entity_value),
+        "stream": event.stream,
+        "seq": event.seq,
+    });
+    // The log drops lines under load, and this line must not be lost.
+    eprintln!("{line}");
+    if let Some(span) = traces::gateway_span(signed.event_bytes(), "socket", start_us) {
+        traces::end(span, now_us());
+    }
+}
+
+/// Serves the socket at `path` until `stop` completes.
+pub(crate) async fn serve(
+    signer: StreamSigner,
+    path: PathBuf,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Failure> {
+    let listener = bind(&path, signer.source.group_access).await.map_err(|error| {
+        Failure::file(&path, &error)
+            .with_remedy("give `socket` a path that is free, in a folder that the gateway may write")
+    })?;
+    signer.source.tally.finish_until(u64::MAX);
+    let Counter { stream, next_seq, .. } = signer.counter;
+    tracing::info!(event = "gateway_signing", socket = %path.display(), stream, next_seq);
+    let router = Router::new().route("/v1/sign", post(sign)).with_state(Arc::new(Mutex::new(signer)));
+    let connections = stream::unfold(listener, |listener| async {
+        let (socket, _) = accept(|| listener.accept()).await;
+        Some((Accepted::new(socket, router.clone()), listener))
+    });
+    let socket_file = SocketFile(path);
+    let stop = async move {
+        stop.await;
+        drop(socket_file);
+    };
+    let limits = Limits { half_close: true, ..Limits::new(CONNECTIONS_MAX, WhenFull::Wait) };
+    http::serve(connections, limits, stop).await;
+    Ok(())
+}
+
+/// Removes the socket when its server stops, or when the failure of another source drops the server.
+struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_file(&self.0) {
+            tracing::warn!(event = "gateway_socket_left", socket = %self.0.display(), %error);
+        }
+    }
+}
+
+/// Creates the socket. The function replaces the socket of a killed gateway, but no other file.
+async fn bind(path: &Path, group_access: bool) -> std::io::Result<UnixListener> {
+    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    if is_socket
+        && UnixStream::connect(path).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    {
+        std::fs::remove_file(path)?;
+    }
+    // A change of the mode after the bind would leave a moment in which any user can connect.
+    let before = umask(Mode::from_raw_mode(if group_access { 0o117 } else { 0o177 }));
+    let listener = UnixListener::bind(path);
+    umask(before);
+    listener
+}
+
+async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Response {
+    let Ok(read) = timeout(READ_TIMEOUT, to_bytes(body, DRAFT_BYTES_MAX)).await else {
+        return error(
+            StatusCode::REQUEST_TIMEOUT,
+            Code::ApiArgument,
+            "the body did not arrive in time",
+            None,
+        );
+    };
+    let Ok(json) = read else {
+        let what = format!("the body is incomplete, or larger than {DRAFT_BYTES_MAX} bytes");
+        return error(StatusCode::PAYLOAD_TOO_LARGE, Code::WireTooLarge, &what, None);
+    };
+    let signing = spawn_blocking(move || {
+        let mut signer = signer.lock().unwrap_or_else(PoisonError::into_inner);
+        let signed = signer.sign(&json);
+        signer.source.tally.count(signed.as_ref().ok().map(|bundle| bundle.events().len()));
+        signed
+    });
+    match signing.await {
+        Ok(Ok(bundle)) => {
+            let signed = bundle.first();
+            let headers = [
+                ("content-type", "application/x-protobuf".to_owned()),
+                ("cybermesh-event-id", signed.id().to_string()),
+                ("cybermesh-seq", signed.event().seq.to_string()),
+            ];
+            (headers, bundle.received().to_vec()).into_response()
+        }
+        Ok(Err(failure))
+            if matches!(
+                failure.refusal_code(),
+                Some(Code::ReaderNoKey | Code::KeyToken | Code::WireVersion)
+            ) =>
+        {
+            let code = failure.refusal_code().unwrap_or(Code::KeyToken);
+            error(StatusCode::SERVICE_UNAVAILABLE, code, &failure.to_string(), None)
+        }
+        Ok(Err(failure)) if matches!(failure.exit, Exit::Usage | Exit::VerificationFailed) => {
+            let code = failure.refusal_code().unwrap_or(Code::ApiArgument);
+            error(StatusCode::BAD_REQUEST, code, &failure.to_string(), failure.remedy.as_deref())
+        }
+        Ok(Err(failure)) => {
+            tracing::error!(event = "gateway_signing_failed", %failure);
+            error(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                Code::ConfigHome,
+                &failure.to_string(),
+                failure.remedy.as_deref(),
+            )
+        }
+        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, Code::NodeStopping, "the gateway is stopping", None),
+    }
+}
+
+fn error(status: StatusCode, code: Code, what: &str, remedy: Option<&str>) -> Response {
+    Problem::from(Refusal::new(code, what.to_owned())).with_status(status, remedy)
+}

@@ -1,0 +1,204 @@
+//! Creates missing topics, and checks existing topics for settings that can lose records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use cybermesh_model::chain::SOURCES;
+use rdkafka::admin::{
+    AdminClient, AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicReplication,
+};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::error::RDKafkaErrorCode;
+
+use crate::{Connection, KafkaError, REQUEST_TIMEOUT, text};
+
+/// The value -1 selects the broker's default replication factor.
+const REPLICATION: TopicReplication<'_> = TopicReplication::Fixed(-1);
+
+/// The requirements for one topic.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TopicSpec {
+    /// The topic name.
+    pub name: String,
+    /// The partition count with which a missing topic is created.
+    pub partitions: u32,
+    /// Whether an existing topic must have exactly that partition count.
+    pub exact_partitions: bool,
+    /// Whether the topic's records must never expire.
+    pub retain_forever: bool,
+}
+
+/// Creates missing topics if the ACLs allow it, and checks all topics. Returns one message for each problem
+/// that an operator has to fix.
+pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
+    review_topics(connection, specs, &mut BTreeSet::new()).await
+}
+
+/// Returns the names of the topics that do not exist.
+pub fn missing_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
+    let found = partitions(&connection.admin()?.0)?;
+    Ok(specs.iter().map(|spec| spec.name.clone()).filter(|name| !found.contains_key(name)).collect())
+}
+
+/// Repeats [`ensure_topics`]. `warned` remembers the warnings, so that each is logged once.
+pub async fn review_topics(
+    connection: &Connection,
+    specs: &[TopicSpec],
+    warned: &mut BTreeSet<String>,
+) -> Result<Vec<String>, KafkaError> {
+    let (admin, options) = connection.admin()?;
+    let mut problems = Vec::new();
+    let found = partitions(&admin)?;
+    let new: Vec<_> = specs.iter().filter(|spec| !found.contains_key(&spec.name)).map(new_topic).collect();
+    if !new.is_empty() {
+        for created in admin.create_topics(&new, &options).await? {
+            match created {
+                Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)) => {}
+                Err((name, why)) => {
+                    problems.push(format!("topic {name} is missing and cannot be created: {why}"))
+                }
+            }
+        }
+    }
+    if !problems.is_empty() {
+        return Ok(problems);
+    }
+    let mut found = partitions(&admin)?;
+    // The broker confirms the creation before the topic is available.
+    let started = Instant::now();
+    while started.elapsed() < REQUEST_TIMEOUT && !specs.iter().all(|spec| found.contains_key(&spec.name)) {
+        found = partitions(&admin)?;
+    }
+    for spec in specs {
+        match found.get(&spec.name).map(|served| served.partitions) {
+            None => problems.push(format!("topic {} is not available yet", spec.name)),
+            Some(count) if spec.exact_partitions && count != spec.partitions => problems.push(format!(
+                "topic {} has {count} partitions, the genesis says {}: recreate the topic",
+                spec.name, spec.partitions
+            )),
+            Some(_) => {}
+        }
+    }
+    problems.extend(unsafe_settings(&admin, specs, &found, &options, warned).await?);
+    Ok(problems)
+}
+
+fn new_topic(spec: &TopicSpec) -> NewTopic<'_> {
+    let partitions = i32::try_from(spec.partitions).unwrap_or(i32::MAX);
+    let topic = NewTopic::new(&spec.name, partitions, REPLICATION)
+        .set("cleanup.policy", "delete")
+        .set("unclean.leader.election.enable", "false")
+        // The broker's size limit then applies to decompressed batches. Otherwise a few KB of compressed
+        // zeros could exhaust the memory of every consumer.
+        .set("compression.type", "uncompressed");
+    if spec.retain_forever { topic.set("retention.ms", "-1").set("retention.bytes", "-1") } else { topic }
+}
+
+/// The partition and replica counts of an existing topic.
+struct TopicLayout {
+    partitions: u32,
+    /// The lowest replica count among the partitions.
+    replicas: usize,
+}
+
+/// Lists all available topics. A request for a single topic could make the broker auto-create it with default
+/// settings.
+fn partitions(
+    admin: &AdminClient<DefaultClientContext>,
+) -> Result<BTreeMap<String, TopicLayout>, KafkaError> {
+    let found = admin.inner().fetch_metadata(None, REQUEST_TIMEOUT)?;
+    let served = found.topics().iter().filter_map(|topic| {
+        let replicas = topic.partitions().iter().map(|partition| partition.replicas().len()).min()?;
+        let partitions = u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX);
+        Some((text::topic_name(topic)?.to_owned(), TopicLayout { partitions, replicas }))
+    });
+    Ok(served.collect())
+}
+
+/// Returns the setting, if any, under which the failure of one broker can lose acknowledged records.
+fn single_copy(replicas: Option<usize>, in_sync: Option<&str>) -> Option<&'static str> {
+    match (replicas, in_sync) {
+        (Some(1), _) => Some("replication.factor=1"),
+        (_, Some("1")) => Some("min.insync.replicas=1"),
+        _ => None,
+    }
+}
+
+/// Returns one message for each topic setting that can lose acknowledged records.
+async fn unsafe_settings(
+    admin: &AdminClient<DefaultClientContext>,
+    specs: &[TopicSpec],
+    served: &BTreeMap<String, TopicLayout>,
+    options: &AdminOptions,
+    warned: &mut BTreeSet<String>,
+) -> Result<Vec<String>, KafkaError> {
+    let resources: Vec<_> = specs.iter().map(|spec| ResourceSpecifier::Topic(&spec.name)).collect();
+    let described = admin.describe_configs(&resources, options).await?;
+    let mut problems = Vec::new();
+    for (spec, described) in specs.iter().zip(described) {
+        let mut is_new = |warning: &str| warned.insert(format!("{} {warning}", spec.name));
+        match described {
+            Ok(resource) => {
+                // A single copy only causes a warning, because a cluster with one broker cannot avoid it.
+                let replicas = served.get(&spec.name).map(|served| served.replicas);
+                if let Some(setting) = single_copy(replicas, setting(&resource, "min.insync.replicas"))
+                    && is_new(setting)
+                {
+                    let remedy = "acknowledged records can be lost with one broker: use 3 replicas and min.insync.replicas=2";
+                    tracing::warn!(event = "topic_single_copy", topic = spec.name, setting, remedy);
+                }
+                problems.extend(check_settings(spec, &resource));
+            }
+            // If the client cannot read the settings, the operator is responsible for them.
+            Err(why) if is_new("not described") => {
+                tracing::warn!(event = "topic_not_described", topic = spec.name, %why)
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(problems)
+}
+
+fn setting<'a>(resource: &'a ConfigResource, name: &str) -> Option<&'a str> {
+    resource.entries.iter().find(|entry| entry.name == name)?.value.as_deref()
+}
+
+fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
+    let topic = &spec.name;
+    let value = |name| setting(resource, name).unwrap_or_default();
+    let compact = value("cleanup.policy").contains("compact");
+    let unclean = value("unclean.leader.election.enable") == "true";
+    let expires = spec.retain_forever && [value("retention.ms"), value("retention.bytes")] != ["-1"; 2];
+    let line = |setting: &str, loss: &str| format!("topic {topic} has {setting}, which loses {loss}");
+    let mut problems = Vec::new();
+    // A bridge that a record has ended reads the same record again, and so does each bridge that takes over.
+    if SOURCES.contains(&topic.as_str()) && value("compression.type") != "uncompressed" {
+        problems.push(format!("topic {topic} needs compression.type=uncompressed, or one record can exhaust the memory of all bridges; \
+             the setting changes no stored record, so recreate the topic if strangers could write to it"));
+    }
+    if compact {
+        problems.push(line("cleanup.policy=compact", "all but the last record of a key"));
+    }
+    if expires {
+        problems.push(line(
+            "a retention other than retention.ms=-1, retention.bytes=-1",
+            "the epoch changes that prove all later records",
+        ));
+    }
+    if unclean {
+        problems.push(line("unclean.leader.election.enable=true", "records that were acknowledged"));
+    }
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::single_copy;
+
+    #[test]
+    fn single_copy_setting_is_reported() {
+        assert_eq!(single_copy(Some(1), Some("2")), Some("replication.factor=1"));
+        assert_eq!(single_copy(Some(3), Some("1")), Some("min.insync.replicas=1"));
+        assert_eq!(single_copy(Some(3), Some("2")), None);
+    }
+}

@@ -1,0 +1,135 @@
+//! Tests the Kafka clients against a real broker: `make test ONLY=broker::`.
+
+use std::collections::BTreeMap;
+
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{
+    Committed, Connection, Reader, Sender, TopicPartition, TopicSpec, ensure_topics, purge, read_at, scan,
+};
+use cybermesh_support::{TIMEOUT, until};
+use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::producer::Producer as _;
+
+use crate::common::{join, next_record, raw, transaction};
+
+fn connection() -> Connection {
+    let bootstrap = std::env::var("SHARED_KAFKA").expect("run `make test ONLY=broker::`");
+    Connection { bootstrap, ..Connection::default() }
+}
+
+fn admin() -> AdminClient<DefaultClientContext> {
+    ClientConfig::new().set("bootstrap.servers", connection().bootstrap).create().unwrap()
+}
+
+fn create(topics: &[(String, u32)]) {
+    let new = |(name, partitions): &(String, u32)| {
+        let partitions = i32::try_from(*partitions).unwrap();
+        (name.clone(), partitions)
+    };
+    let topics: Vec<_> = topics.iter().map(new).collect();
+    let new: Vec<_> =
+        topics.iter().map(|(name, count)| NewTopic::new(name, *count, TopicReplication::Fixed(1))).collect();
+    make(&new, &topics);
+}
+
+fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
+    let created = futures::executor::block_on(admin().create_topics(new, &AdminOptions::new())).unwrap();
+    // The response is unreliable: a busy broker reports a timeout but creates the topics, and an idle broker
+    // reports success before they are available.
+    let reader = Reader::new(&connection(), "check", false).unwrap();
+    for (topic, count) in topics {
+        let tps = (0..u32::try_from(*count).unwrap())
+            .map(|partition| TopicPartition { topic: topic.clone(), partition });
+        for tp in tps {
+            until(&format!("{tp:?} is served: {created:?}"), || reader.watermarks(&tp).is_ok());
+        }
+    }
+}
+
+#[test]
+fn missing_topics_are_created_and_unsafe_settings_are_reported() {
+    let compact = NewTopic::new("compact", 1, TopicReplication::Fixed(1)).set("cleanup.policy", "compact");
+    make(&[compact], &[("compact".to_owned(), 1)]);
+    let spec = |name: &str, partitions| TopicSpec {
+        name: name.into(),
+        partitions,
+        exact_partitions: true,
+        retain_forever: false,
+    };
+    let check =
+        |specs: &[TopicSpec]| futures::executor::block_on(ensure_topics(&connection(), specs)).unwrap();
+    assert_eq!(check(&[spec("missing", 3)]), <[String; 0]>::default());
+    let reader = Reader::new(&connection(), "check", false).unwrap();
+    assert_eq!(reader.partitions("missing").unwrap(), [0, 1, 2]);
+    let problems = check(&[spec("missing", 5), spec("compact", 1)]);
+    assert!(problems[0].starts_with("topic missing has 3 partitions, the genesis says 5"), "{problems:?}");
+    assert!(problems[1].starts_with("topic compact has cleanup.policy=compact"), "{problems:?}");
+    assert_eq!(problems.len(), 2, "{problems:?}");
+}
+
+/// A bridge notices a recreated topic in this way.
+#[test]
+fn group_keeps_its_place_until_the_topic_is_deleted() {
+    let tp = TopicPartition { topic: "deleted".into(), partition: 0 };
+    create(&[(tp.topic.clone(), 1)]);
+    let group = join(&connection(), &tp.topic);
+    let places = BTreeMap::from([(tp.clone(), Committed { offset: 4, metadata: "height 9".into() })]);
+    group.commit(&places).unwrap();
+    assert_eq!(group.committed([&tp]).unwrap(), places);
+
+    futures::executor::block_on(admin().delete_topics(&[&tp.topic], &AdminOptions::new())).unwrap();
+    until("the offset is gone", || group.committed([&tp]).is_ok_and(|places| places.is_empty()));
+}
+
+#[test]
+fn scan_reads_all_records_and_purge_deletes_old_ones() {
+    let topic = "old.dlq".to_owned();
+    create(&[(topic.clone(), 2)]);
+    let writer = Sender::new(&connection()).unwrap();
+    let mut delivered = 0;
+    for number in 0..500_usize {
+        let key = Some(number.to_be_bytes().to_vec());
+        writer.send(&topic, &Record { key, value: Some(vec![7; 100]), ..Record::default() }, number).unwrap();
+    }
+    until("the broker has all records", || {
+        delivered += writer.delivery_reports().len();
+        delivered >= 500
+    });
+    let all = || {
+        let mut records = Vec::new();
+        let topics = [topic.clone(), "missing".to_owned()];
+        scan(&connection(), &topics, |tp, record| records.push((tp.clone(), record))).unwrap();
+        records
+    };
+    let records = all();
+    assert_eq!(records.len(), 500);
+    let (tp, middle) = &records[250];
+    assert_eq!(read_at(&connection(), tp, middle.offset).unwrap().as_ref(), Some(middle));
+    let purge = |time_ms| {
+        futures::executor::block_on(purge(&connection(), std::slice::from_ref(&topic), time_ms)).unwrap()
+    };
+    assert_eq!((purge(1), all().len()), (0, 500));
+    assert_eq!((purge(middle.time_ms + 3_600_000), all().len()), (500, 0));
+}
+
+#[test]
+fn record_with_non_utf8_header_name_is_read_without_headers() {
+    create(&[("raw".into(), 1)]);
+    raw::write(&connection().bootstrap, "raw", b"event", b"\xff\xfe");
+
+    let record = next_record(&join(&connection(), "raw"));
+    assert_eq!((record.value, record.headers), (Some(b"event".to_vec()), Vec::new()));
+}
+
+#[test]
+fn records_of_open_and_aborted_transactions_are_read() {
+    create(&[("aborted".into(), 1)]);
+    let read_by_new_member = || next_record(&join(&connection(), "aborted")).value.unwrap();
+
+    let producer = transaction::begin(&connection(), "aborted", b"event");
+    assert_eq!(read_by_new_member(), b"event", "an open transaction must not hold back its events");
+    producer.abort_transaction(TIMEOUT).unwrap();
+    assert_eq!(read_by_new_member(), b"event", "an abort must not withdraw an event");
+}

@@ -1,0 +1,109 @@
+//! The encoded parts of rounds, and the cache of the pages of whole subtrees.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use cybermesh_api::pb;
+use cybermesh_executor::tree::TreeView as _;
+use cybermesh_model::rows::Key;
+use cybermesh_model::view::ViewError;
+use cybermesh_proto::Digest;
+use cybermesh_proto::state_proof::{key_hash, value_hash};
+use cybermesh_state::store::Version;
+use prost::Message;
+use tokio::sync::OnceCell;
+
+/// A page ends with the row that reaches 64 KiB, so that the buffers of 2,048 agents fit their budget.
+pub(crate) const PAGE_BYTES: usize = 64 * 1024;
+/// The cache keeps 2,048 pages, or 128 MiB of protobuf, which is about a tenant's 425,000 rules.
+const PAGES_MAX: usize = 2048;
+
+/// Fields of a protobuf message. Protobuf merges concatenated fields, so a reader only copies these bytes.
+#[derive(Default)]
+pub(crate) struct Encoded {
+    pub(crate) protobuf: Vec<u8>,
+    /// The number of rows in the fields.
+    pub(crate) rows: usize,
+    /// The same content as JSON, once a reader has needed it.
+    pub(crate) json: OnceLock<String>,
+}
+
+impl Encoded {
+    pub(super) fn new(message: &impl Message) -> Arc<Self> {
+        Arc::new(Self { protobuf: message.encode_to_vec(), ..Self::default() })
+    }
+
+    /// Appends a row to the field `rows` of a `SubtreeUpdate`.
+    pub(super) fn push(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        let update = pb::SubtreeUpdate { rows: vec![pb::StateRow { key, value }], ..Default::default() };
+        self.protobuf.extend(update.encode_to_vec());
+        self.rows += 1;
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.protobuf.len() >= PAGE_BYTES
+    }
+
+    pub(super) fn finish(mut self) -> Arc<Self> {
+        self.protobuf.shrink_to_fit();
+        Arc::new(self)
+    }
+}
+
+/// A page of a whole subtree, and the hashed key at which the next page begins.
+pub(super) type FullPage = (Arc<Encoded>, Option<Digest>);
+
+/// Reads a page of a subtree. Each row is compared with its leaf, so a damaged store sends no false row.
+pub(super) fn read_page(version: &Version, subtree: &[u8], from: Digest) -> Result<FullPage, ViewError> {
+    let (tree, mut page) = (version.tree(), Encoded::default());
+    let mut rows = version.rows_from(subtree, from)?;
+    for hash in tree.hashes_from(subtree, from) {
+        if page.is_full() {
+            return Ok((page.finish(), Some(hash)));
+        }
+        let (key, value) = rows.next().ok_or_else(|| ViewError::differs(subtree))??;
+        if key_hash(&key) != hash || tree.value_hash(subtree, &hash) != Some(value_hash(&value)) {
+            return Err(ViewError::differs(subtree));
+        }
+        page.push(key, value);
+    }
+    Ok((page.finish(), None))
+}
+
+/// The subtree, its root, and the first hashed key. All heights with the same rows therefore share their pages.
+type PageId = (Key, Digest, Digest);
+
+/// The most recently begun pages.
+#[derive(Default)]
+pub(super) struct Pages(Mutex<CachedPages>);
+
+#[derive(Default)]
+struct CachedPages {
+    cells: BTreeMap<PageId, Arc<OnceCell<FullPage>>>,
+    order: VecDeque<PageId>,
+}
+
+impl Pages {
+    /// Returns the cell of a page. The first reader fills it, and the others wait for that reader.
+    pub(super) fn cell(&self, id: PageId) -> Arc<OnceCell<FullPage>> {
+        let mut pages = self.lock();
+        if let Some(cell) = pages.cells.get(&id) {
+            return Arc::clone(cell);
+        }
+        if pages.order.len() >= PAGES_MAX
+            && let Some(oldest) = pages.order.pop_front()
+        {
+            pages.cells.remove(&oldest);
+        }
+        pages.order.push_back(id.clone());
+        Arc::clone(pages.cells.entry(id).or_default())
+    }
+
+    pub(super) fn clear(&self) {
+        *self.lock() = CachedPages::default();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, CachedPages> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,397 @@
+//! Defines the alerts, and evaluates them on the node's own metrics.
+//!
+//! `make bless` writes the same alerts into `deploy/prometheus/rules.yml`, and a test keeps that file current. Related
+//! alerts share the name of a check, so the answer shows only the worst of them.
+
+use std::collections::BTreeMap;
+
+use super::checks::{Check, DEBUG_REPORT, FREE_SPACE, SETTINGS, STATUS, Severity};
+use super::sample::{
+    DAY_MS, DOUBTED_KEYS, ENDING_READERS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING,
+    QUOTA_USED, SILENT_AGENTS, SILENT_SOURCES, SOURCES_BEHIND, Samples, WINDOW_MS,
+};
+
+const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
+const DISK_RESERVE: &str = "cybermesh_disk_reserve_bytes";
+const STORED: &str = "cybermesh_storage_bytes";
+const STORED_MAX: &str = "cybermesh_storage_max_bytes";
+const MIB: f64 = 1024.0 * 1024.0;
+/// The prediction of the free space looks 3 days ahead.
+const AHEAD_DAYS: u64 = 3;
+
+/// The expression of an alert.
+#[derive(Clone, Copy)]
+enum Condition {
+    /// A gauge exceeds a limit.
+    Above(&'static str, f64),
+    /// A gauge has reached a level.
+    AtLeast(&'static str, f64),
+    /// A counter has grown by more than a limit within five minutes.
+    Increase(&'static str, f64),
+    /// The certified height equals the height of a minute ago.
+    Stalled,
+    /// The 99th percentile of the safety record's sync exceeds a limit in seconds.
+    SlowSync(f64),
+    /// The trend of the free space falls below the reserve.
+    FillsSoon,
+    /// The stores exceed their size limit.
+    AboveSizeLimit,
+    /// The node keeps events for less than half of its longest time.
+    EventsHalved,
+}
+
+impl Condition {
+    /// Returns whether the condition is met, and the number to show. The result is `None` if the node lacks the metric.
+    fn evaluate(self, samples: &Samples) -> Option<(bool, f64)> {
+        let now = &samples.newest;
+        let above = |value: f64, limit: f64| (value > limit, value);
+        match self {
+            Self::Above(gauge, limit) => Some(above(now.value(gauge)?, limit)),
+            Self::AtLeast(gauge, level) => now.value(gauge).map(|value| (value >= level, value)),
+            Self::Increase(counter, limit) => {
+                Some(above(now.increase(counter, samples.ago(WINDOW_MS))?, limit))
+            }
+            Self::Stalled => {
+                let height = now.value(HEIGHT)?;
+                Some((samples.ago(MINUTE_MS).value(HEIGHT) == Some(height), height))
+            }
+            Self::SlowSync(limit) => {
+                let seconds = now.quantile(RECORD_SYNC, 0.99, samples.ago(WINDOW_MS))?;
+                Some((seconds > limit, seconds * 1000.0))
+            }
+            Self::FillsSoon => {
+                let free = samples.predict_free(AHEAD_DAYS * DAY_MS)?;
+                Some((free < now.value(DISK_RESERVE)?, free / MIB))
+            }
+            Self::AboveSizeLimit => {
+                let (bytes, limit) = (now.value(STORED)?, now.value(STORED_MAX)?);
+                Some((limit > 0.0 && bytes > limit, bytes / MIB))
+            }
+            Self::EventsHalved => {
+                let kept = now.value(EVENTS_KEPT)?;
+                Some((kept < samples.events_kept_max() / 2.0, kept / 3600.0))
+            }
+        }
+    }
+}
+
+struct Alert {
+    /// The name in `rules.yml`, which is also the heading of the runbook.
+    name: &'static str,
+    check: &'static str,
+    condition: Condition,
+    /// The alert fires once the condition has been met for this time.
+    for_s: u64,
+    severity: Severity,
+    /// The texts without and with the condition, in which `{}` stands for the condition's number.
+    seen: [&'static str; 2],
+    remedy: &'static str,
+    command: &'static str,
+}
+
+const ALERTS: &[Alert] = &[
+    Alert {
+        name: "NothingDecided",
+        check: "node",
+        // An idle cluster decides a block every 10 s, or a little later if a leader is down.
+        condition: Condition::Stalled,
+        for_s: 30,
+        severity: Severity::Failed,
+        seen: ["height {} is certified", "no block was decided for more than a minute"],
+        remedy: "check the other nodes",
+        command: STATUS,
+    },
+    Alert {
+        name: "NodeAlarm",
+        check: "alarms",
+        condition: Condition::Increase("cybermesh_engine_alarms_total", 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: ["no alarm in five minutes", "the node raised an alarm; count in five minutes: {}"],
+        remedy: "read the log line with event=alarm",
+        command: DEBUG_REPORT,
+    },
+    Alert {
+        name: "ResultContradicted",
+        check: "results",
+        condition: Condition::Above("cybermesh_engine_contradicted_height", 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: ["no result is contradicted", "other validators contradict the node's result at height {}"],
+        remedy: "compare the builds; a node with a wrong build needs the right one and `cybermesh rollback`",
+        command: STATUS,
+    },
+    Alert {
+        name: "ValidatorAbstains",
+        check: "results",
+        condition: Condition::Above("cybermesh_engine_abstaining_height", 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "the node attests its results",
+            "the node has attested another result, and abstains from height {} on",
+        ],
+        remedy: "if no certificate follows, stop the node, check its build, and run `cybermesh rollback`",
+        command: STATUS,
+    },
+    Alert {
+        name: "UpgradeNeeded",
+        check: "version",
+        condition: Condition::AtLeast("cybermesh_engine_upgrade_needed", 1.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "the program supports the active protocol version",
+            "upgrade needed: the chain is too new for the program",
+        ],
+        remedy: "install a newer release, and restart the node",
+        command: STATUS,
+    },
+    Alert {
+        name: "ValidatorMisbehaves",
+        check: "validators",
+        condition: Condition::Increase("cybermesh_engine_misbehaved_total", 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "no protocol violation in five minutes",
+            "a validator violated the protocol; count in five minutes: {}",
+        ],
+        remedy: "stop the validator that the log line with event=misbehaved names",
+        command: "cybermesh validators list",
+    },
+    Alert {
+        name: "SlowDisk",
+        check: "disk speed",
+        condition: Condition::SlowSync(0.1),
+        for_s: 120,
+        severity: Severity::Warning,
+        seen: ["a sync takes {} ms (p99)", "the node waits {} ms (p99) for its disk before it may vote"],
+        remedy: "move data/ to a dedicated or faster disk",
+        command: DEBUG_REPORT,
+    },
+    Alert {
+        name: "DiskFillsSoon",
+        check: "disk",
+        condition: Condition::FillsSoon,
+        for_s: 3600,
+        severity: Severity::Warning,
+        seen: [
+            "the trend leaves {} MiB free in three days",
+            "the node will use up its disk within three days",
+        ],
+        remedy: "enlarge the disk, or set storage.max_gib",
+        command: FREE_SPACE,
+    },
+    Alert {
+        name: "DiskFull",
+        check: "disk",
+        condition: Condition::AtLeast("cybermesh_disk_state", 2.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: ["the disk is not full", "the node neither votes nor writes, because its disk is full"],
+        remedy: "delete other files, or enlarge the disk",
+        command: FREE_SPACE,
+    },
+    Alert {
+        name: "DiskLow",
+        check: "disk",
+        condition: Condition::AtLeast("cybermesh_disk_state", 1.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "the free space exceeds the reserve",
+            "the node refuses events, because its disk is nearly full",
+        ],
+        remedy: "delete other files, or enlarge the disk",
+        command: FREE_SPACE,
+    },
+    Alert {
+        name: "StoresAboveLimit",
+        check: "store size",
+        condition: Condition::AboveSizeLimit,
+        for_s: 900,
+        severity: Severity::Warning,
+        seen: ["the stores have {} MiB", "the stores have {} MiB, which exceeds storage.max_gib"],
+        remedy: "resolve RecordsUnwritten, or raise storage.max_gib",
+        command: SETTINGS,
+    },
+    Alert {
+        name: "AuditLogFailing",
+        check: "audit log",
+        condition: Condition::AtLeast("cybermesh_audit_log_failing", 1.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "the audit log is written",
+            "the node answers no request, because it cannot write its audit log",
+        ],
+        remedy: "free or repair the disk before a restart",
+        command: "ls -ld {home}/data/audit",
+    },
+    Alert {
+        name: "StoreDamaged",
+        check: "stores",
+        condition: Condition::AtLeast("cybermesh_store_damaged", 1.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: ["no damage was found", "the node found damage in a store"],
+        remedy: "check the disk, and stop no other node",
+        command: DEBUG_REPORT,
+    },
+    Alert {
+        name: "JoinStuck",
+        check: "join",
+        condition: Condition::AtLeast("cybermesh_join_active", 1.0),
+        for_s: 600,
+        severity: Severity::Failed,
+        seen: ["the node needs no snapshot", "the node is fetching a snapshot"],
+        remedy: "read the field `join` of /readyz, and check the peers",
+        command: DEBUG_REPORT,
+    },
+    Alert {
+        name: "EventsWaiting",
+        check: "waiting events",
+        condition: Condition::Above(OLDEST_WAITING, 60.0),
+        for_s: 60,
+        severity: Severity::Warning,
+        seen: ["the oldest event has waited {} s", "an admitted event has waited {} s for its outcome"],
+        remedy: "check the load and the other nodes",
+        command: STATUS,
+    },
+    Alert {
+        name: "RulesLeftOut",
+        check: "rules",
+        condition: Condition::Increase("cybermesh_engine_rules_left_out_total", 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "every automatic rule had room",
+            "a scope has reached rules_max, so new attackers are not blocked; rules left out in five minutes: {}",
+        ],
+        remedy: "find the scope in the entry rules_left_out, and the producer that fills it",
+        command: "cybermesh audit list",
+    },
+    Alert {
+        name: "RulesHeldBack",
+        check: "rules",
+        condition: Condition::Increase(HELD_BACK, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "no limit held an automatic rule back",
+            "automatic rules were too wide or beyond max_blocks, and are only proposed; rules in five minutes: {}",
+        ],
+        remedy: "approve the right pending rules, and check the producer behind the others",
+        command: "cybermesh rule list --pending",
+    },
+    Alert {
+        name: "DetectorDoubted",
+        check: "rules",
+        condition: Condition::Above(DOUBTED_KEYS, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "no detector is in doubt",
+            "over a third of a key's rules were refuted, so the ready policies only propose for it; keys: {}",
+        ],
+        remedy: "repair the detector, and approve its true pending rules meanwhile",
+        command: "cybermesh producer list",
+    },
+    Alert {
+        name: "QuotaNearlyUsed",
+        check: "quotas",
+        condition: Condition::AtLeast(QUOTA_USED, 80.0),
+        for_s: 60,
+        severity: Severity::Warning,
+        seen: ["the highest usage of a quota is {} %", "a producer or tenant uses {} % of its quota"],
+        remedy: "slow the producer down, or raise its quota",
+        command: "cybermesh quota show",
+    },
+    Alert {
+        name: "AgentsSilent",
+        check: "agents",
+        condition: Condition::Above(SILENT_AGENTS, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no agent is silent", "agents are stale or unreachable, and may lack new rules; agents: {}"],
+        remedy: "start the agent on each silent host, or remove it",
+        command: "cybermesh agent list",
+    },
+    Alert {
+        name: "SourcesSilent",
+        check: "sources",
+        condition: Condition::Above(SILENT_SOURCES, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no source is silent", "sources are stale or unreachable, so attacks go unseen; sources: {}"],
+        remedy: "start the gateway, restore its log, journal or broker, or forget the source",
+        command: "cybermesh producer list",
+    },
+    Alert {
+        name: "SourcesBehind",
+        check: "source lag",
+        condition: Condition::Above(SOURCES_BEHIND, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no source is behind", "sources are behind, so their findings come late; sources: {}"],
+        remedy: "raise a full quota or quieten the detector; if the source has read nothing, check its input",
+        command: "cybermesh producer list",
+    },
+    Alert {
+        name: "ReaderKeysEnding",
+        check: "readers",
+        condition: Condition::Above(ENDING_READERS, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no reader runs out of keys", "readers have at most one period left; readers: {}"],
+        remedy: "add periods to the reader's key file, and register them",
+        command: "cybermesh reader extend --help",
+    },
+    Alert {
+        name: "EventsDropped",
+        check: "event history",
+        condition: Condition::EventsHalved,
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "the event history covers {} h",
+            "the node has lost its older events; the event history covers {} h",
+        ],
+        remedy: "pause the maintenance of other nodes",
+        command: SETTINGS,
+    },
+];
+
+/// The time since which each alert's condition has been met without a break.
+#[derive(Default)]
+pub(crate) struct Alerts(BTreeMap<&'static str, u64>);
+
+impl Alerts {
+    /// Evaluates all alerts after a new sample.
+    pub(crate) fn step(&mut self, samples: &Samples) -> Vec<Check> {
+        ALERTS.iter().filter_map(|alert| self.evaluate(alert, samples)).collect()
+    }
+
+    fn evaluate(&mut self, alert: &Alert, samples: &Samples) -> Option<Check> {
+        let began_ms = self.0.remove(alert.name);
+        let (is_met, number) = alert.condition.evaluate(samples)?;
+        let [quiet, met] = alert.seen;
+        let seen = (if is_met { met } else { quiet }).replace("{}", &format!("{number:.0}"));
+        if !is_met {
+            return Some(Check::passed(alert.check, seen));
+        }
+        let now_ms = samples.newest.at_ms;
+        let began_ms = began_ms.unwrap_or(now_ms);
+        self.0.insert(alert.name, began_ms);
+        if now_ms.saturating_sub(began_ms) < alert.for_s * 1000 {
+            return Some(Check::passed(alert.check, seen));
+        }
+        let remedy =
+            format!("{}; see docs/operating/runbooks.md#{}", alert.remedy, alert.name.to_lowercase());
+        Some(Check { state: alert.severity, ..Check::warning(alert.check, seen, &remedy, alert.command) })
+    }
+}
+
+#[cfg(test)]
+mod tests;

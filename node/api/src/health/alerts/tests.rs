@@ -1,0 +1,172 @@
+//! Writes the alerts into `rules.yml`, and lets them fire and clear.
+
+use super::*;
+use crate::health::checks::{CERTIFICATE_HELP, FILE_LIMIT, PEERS, merge};
+use crate::health::sample::{DISK_FREE, HOUR_MS, PEAK_MS, Sample, TREND_MS};
+
+/// The generated alerts follow this line, at the end of the file.
+const GENERATED: &str =
+    "      # `make bless` writes the rest of this file from node/api/src/health/alerts/mod.rs.\n";
+
+/// Returns a condition in PromQL, and whether each node has a result of its own.
+fn expression(condition: Condition) -> (String, bool) {
+    let window = format!("[{}m]", WINDOW_MS / MINUTE_MS);
+    let for_each_node = match condition {
+        Condition::Above(gauge, limit) => format!("{gauge} > {limit}"),
+        Condition::AtLeast(gauge, level) => format!("{gauge} >= {level}"),
+        Condition::Increase(counter, limit) => format!("increase({counter}{window}) > {limit}"),
+        Condition::Stalled => {
+            return (format!("max({HEIGHT}) - max({HEIGHT} offset 1m) == 0 or absent({HEIGHT})"), false);
+        }
+        Condition::SlowSync(limit) => {
+            format!(
+                "1000 * histogram_quantile(0.99, rate({RECORD_SYNC}_bucket{window})) > {}",
+                limit * 1000.0
+            )
+        }
+        Condition::FillsSoon => {
+            format!(
+                "predict_linear({DISK_FREE}[{}h], {AHEAD_DAYS} * 86400) < {DISK_RESERVE}",
+                TREND_MS / HOUR_MS
+            )
+        }
+        Condition::AboveSizeLimit => format!("({STORED} > ({STORED_MAX} > 0)) / {MIB}"),
+        Condition::EventsHalved => {
+            let peak = format!("cybermesh:events_kept_seconds:max{}d", PEAK_MS / DAY_MS);
+            format!("(max by (node) ({EVENTS_KEPT}) < {peak} / 2) / 3600")
+        }
+    };
+    (for_each_node, true)
+}
+
+fn rule(alert: &Alert) -> String {
+    let Alert { name, for_s, .. } = alert;
+    let (expression, is_for_each_node) = expression(alert.condition);
+    let node = if is_for_each_node { "{{ $labels.node }}: " } else { "" };
+    let seen = alert.seen[1].replace("{}", "{{ $value | printf `%.0f` }}");
+    let or_absent = if expression.contains("absent(") { ", or no node answers" } else { "" };
+    let severity = if alert.severity == Severity::Failed { "critical" } else { "warning" };
+    let runbook = format!("docs/operating/runbooks.md#{}", name.to_lowercase());
+    format!(
+        "      - alert: {name}\n        expr: {expression}\n        for: {for_s}s\n        labels: {{severity: {severity}}}\n        \
+         annotations: {{summary: \"{node}{seen}{or_absent}\", runbook: {runbook}}}\n"
+    )
+}
+
+#[test]
+fn rules_of_prometheus_are_current() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/prometheus/rules.yml");
+    let found = std::fs::read_to_string(path).unwrap();
+    let (written, _) = found.split_once(GENERATED).unwrap();
+    let expected = format!("{written}{GENERATED}{}", ALERTS.iter().map(rule).collect::<String>());
+    if std::env::var_os("BLESS").is_some() {
+        std::fs::write(path, expected).unwrap();
+    } else {
+        assert_eq!(found, expected, "run `make bless`");
+    }
+}
+
+#[test]
+fn console_knows_every_command_of_a_check() {
+    let known = include_str!("../../../../console/commands.js");
+    let others = [CERTIFICATE_HELP, DEBUG_REPORT, FILE_LIMIT, FREE_SPACE, PEERS, SETTINGS, STATUS];
+    for command in ALERTS.iter().map(|alert| alert.command).chain(others) {
+        assert!(known.contains(&format!("  '{command}',\n")), "commands.js lacks {command}");
+    }
+}
+
+/// Takes a sample every 10 s, and returns each time in seconds at which the check's state changes.
+fn changes(check: &str, until_s: u64, sample_at: impl Fn(u64) -> Sample) -> Vec<(u64, Severity)> {
+    let (mut samples, mut alerts) = (Samples::default(), Alerts::default());
+    let (mut changes, mut last) = (Vec::new(), Severity::Ok);
+    for second in (0..=until_s).step_by(10) {
+        samples.push(Sample { at_ms: second * 1000, ..sample_at(second) });
+        let found = merge(alerts.step(&samples)).into_iter().find(|found| found.name == check);
+        let state = found.map_or(Severity::Ok, |found| found.state);
+        if state != last {
+            changes.push((second, state));
+        }
+        last = state;
+    }
+    changes
+}
+
+fn values(values: &[(&str, u64)]) -> Sample {
+    let values = values.iter().map(|(name, value)| ((*name).to_owned(), *value as f64)).collect();
+    Sample { values, ..Sample::default() }
+}
+
+#[test]
+fn standing_height_fails_after_90_s_and_passes_with_the_next_block() {
+    let height = |second: u64| values(&[(HEIGHT, if second < 300 { second.min(100) } else { second })]);
+    assert_eq!(changes("node", 400, height), [(190, Severity::Failed), (300, Severity::Ok)]);
+}
+
+#[test]
+fn alarm_before_the_first_sample_fails_for_five_minutes() {
+    let alarms = |_| values(&[("cybermesh_engine_alarms_total", 1)]);
+    assert_eq!(changes("alarms", 400, alarms), [(0, Severity::Failed), (300, Severity::Ok)]);
+}
+
+#[test]
+fn break_in_a_condition_restarts_its_duration() {
+    let age = |second| values(&[(OLDEST_WAITING, if second == 50 { 60 } else { 61 })]);
+    assert_eq!(changes("waiting events", 300, age), [(120, Severity::Warning)]);
+}
+
+#[test]
+fn slow_syncs_warn_until_they_leave_the_window() {
+    let syncs = |second: u64| {
+        let buckets = vec![(0.05, second), (1.0, second + 100), (f64::INFINITY, second + 100)];
+        Sample { histograms: [(RECORD_SYNC.to_owned(), buckets)].into(), ..Sample::default() }
+    };
+    assert_eq!(changes("disk speed", 400, syncs), [(120, Severity::Warning), (300, Severity::Ok)]);
+}
+
+#[test]
+fn disk_warns_only_if_its_trend_reaches_the_reserve_within_three_days() {
+    let lasting = |days: u64| {
+        move |second: u64| values(&[(DISK_FREE, 500 + days * 86_400 - second), (DISK_RESERVE, 500)])
+    };
+    assert_eq!(changes("disk", 4000, lasting(2)), [(3660, Severity::Warning)]);
+    assert!(changes("disk", 4000, lasting(4)).is_empty());
+}
+
+#[test]
+fn stores_without_a_limit_are_never_too_large() {
+    let stores = |limit: u64| move |_: u64| values(&[(STORED, 9), (STORED_MAX, limit)]);
+    assert_eq!(changes("store size", 1000, stores(8)), [(900, Severity::Warning)]);
+    assert!(changes("store size", 1000, stores(0)).is_empty());
+}
+
+#[test]
+fn loss_of_more_than_half_of_the_events_warns() {
+    let kept = |second: u64| values(&[(EVENTS_KEPT, 1000 - second)]);
+    assert_eq!(changes("event history", 600, kept), [(510, Severity::Warning)]);
+}
+
+#[test]
+fn silent_agent_warns_until_it_acknowledges() {
+    let silent = |second: u64| values(&[(SILENT_AGENTS, u64::from((100..200).contains(&second)))]);
+    assert_eq!(changes("agents", 300, silent), [(100, Severity::Warning), (200, Severity::Ok)]);
+}
+
+#[test]
+fn source_warns_while_it_is_silent_or_behind() {
+    for (check, metric) in [("sources", SILENT_SOURCES), ("source lag", SOURCES_BEHIND)] {
+        let count = |second: u64| values(&[(metric, u64::from((100..200).contains(&second)))]);
+        assert_eq!(changes(check, 300, count), [(100, Severity::Warning), (200, Severity::Ok)]);
+    }
+}
+
+#[test]
+fn reader_in_its_last_period_warns_until_it_has_more() {
+    let ending = |second: u64| values(&[(ENDING_READERS, u64::from((100..200).contains(&second)))]);
+    assert_eq!(changes("readers", 300, ending), [(100, Severity::Warning), (200, Severity::Ok)]);
+}
+
+#[test]
+fn quota_warns_after_a_minute_at_80_percent() {
+    let used = |second: u64| values(&[(QUOTA_USED, if (100..200).contains(&second) { 80 } else { 79 })]);
+    assert_eq!(changes("quotas", 300, used), [(160, Severity::Warning), (200, Severity::Ok)]);
+}

@@ -1,0 +1,153 @@
+//! The result of a check, and the checks that need only the node's memory.
+
+use std::fmt::Display;
+use std::path::Path;
+
+use cybermesh_engine::{NodeState, Status};
+use cybermesh_net::PeerState;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::peer_reply;
+
+/// A command names the node's home with this placeholder. The console shows only the commands that
+/// `node/console/commands.js` lists.
+const HOME: &str = "{home}";
+/// This command collects the facts for a support request.
+pub(crate) const DEBUG_REPORT: &str = "cybermesh debug report --home {home}";
+/// This command shows the free space.
+pub const FREE_SPACE: &str = "df -h {home} {home}/data";
+/// This command shows the settings.
+pub const SETTINGS: &str = "cybermesh config show --home {home}";
+/// This command shows the state of all nodes.
+pub(crate) const STATUS: &str = "cybermesh status";
+
+/// This command shows the links.
+pub(crate) const PEERS: &str = "cybermesh peers list";
+/// This command shows the limit of open files.
+pub const FILE_LIMIT: &str = "ulimit -Hn";
+/// This command shows the memory of the machine.
+pub const MEMORY: &str = "free -h";
+/// This command explains how to issue a certificate.
+pub const CERTIFICATE_HELP: &str = "cybermesh keys certificate --help";
+
+/// The severity of a check's result.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The check passes.
+    Ok,
+    /// The node can still run for now.
+    Warning,
+    /// The check fails.
+    Failed,
+}
+
+/// The result of one check.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Check {
+    #[serde(rename = "check")]
+    /// The name of the check.
+    pub name: String,
+    /// The result.
+    pub state: Severity,
+    /// The observation.
+    pub seen: String,
+    /// The next step, if the check does not pass.
+    pub remedy: String,
+    /// The next step as a shell command, unless the check has passed.
+    pub command: Option<String>,
+}
+
+impl Check {
+    /// Creates a check that passes.
+    pub fn passed(name: &str, seen: impl Display) -> Self {
+        let (name, seen) = (name.to_owned(), seen.to_string());
+        Self { name, state: Severity::Ok, seen, remedy: String::new(), command: None }
+    }
+
+    /// Creates a check that warns.
+    pub fn warning(name: &str, seen: impl Display, remedy: &str, command: &str) -> Self {
+        let (remedy, command) = (remedy.to_owned(), Some(command.to_owned()));
+        Self { state: Severity::Warning, remedy, command, ..Self::passed(name, seen) }
+    }
+
+    /// Creates a check that fails.
+    pub fn failed(name: &str, seen: impl Display, remedy: &str, command: &str) -> Self {
+        Self { state: Severity::Failed, ..Self::warning(name, seen, remedy, command) }
+    }
+
+    /// Writes the path of the home into the command.
+    pub fn at_home(self, folder: &Path) -> Self {
+        let path = folder.display().to_string();
+        let is_plain = path.chars().all(|one| one.is_alphanumeric() || "/._-".contains(one));
+        let word = if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) };
+        Self { command: self.command.map(|command| command.replace(HOME, &word)), ..self }
+    }
+}
+
+/// Keeps one result for each name, so that one problem has one entry. The worst result wins, and the first of equals.
+pub(crate) fn merge(results: impl IntoIterator<Item = Check>) -> Vec<Check> {
+    let mut merged: Vec<Check> = Vec::new();
+    for result in results {
+        match merged.iter_mut().find(|known| known.name == result.name) {
+            Some(known) if known.state < result.state => *known = result,
+            Some(_) => {}
+            None => merged.push(result),
+        }
+    }
+    merged
+}
+
+/// Checks the readiness. A node that is not ready always fails, as in `cybermesh health`.
+pub(crate) fn node(status: &Status) -> Check {
+    match &status.state {
+        NodeState::Ready => Check::passed("node", format!("ready; height {} is certified", status.certified)),
+        NodeState::Waiting(reason) => {
+            let remedy = "see the other checks, and check the other nodes";
+            Check::failed("node", format!("waiting: {reason}"), remedy, STATUS)
+        }
+        NodeState::Halted(reason) => {
+            let remedy = "see docs/operating/node.md for the causes of a halt";
+            Check::failed("node", format!("halted: {reason}"), remedy, DEBUG_REPORT)
+        }
+    }
+}
+
+/// Checks the link to a peer.
+pub(crate) fn link(peer: PeerState) -> Check {
+    let peer = peer_reply(peer);
+    let name = format!("peer {}", peer.name);
+    if peer.link.is_some() {
+        return Check::passed(&name, "linked");
+    }
+    let seen = if peer.last_error.is_empty() { "no link yet" } else { peer.last_error.as_str() };
+    let remedy = format!(
+        "start {}, or run `cybermesh doctor` there; docs/reference/codes.md explains codes",
+        peer.name
+    );
+    Check::warning(&name, seen, &remedy, PEERS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worst_result_of_a_name_replaces_the_others() {
+        let merged = merge([
+            Check::warning("disk", "short", "", ""),
+            Check::passed("node", "ready"),
+            Check::failed("disk", "low", "", ""),
+            Check::failed("disk", "full", "", ""),
+        ]);
+        assert_eq!(merged.iter().map(|check| check.seen.as_str()).collect::<Vec<_>>(), ["low", "ready"]);
+    }
+
+    #[test]
+    fn home_is_one_word_of_the_command() {
+        let command = |home| Check::failed("", "", "", "ls {home}").at_home(Path::new(home)).command.unwrap();
+        assert_eq!(command("net/node-1"), "ls net/node-1");
+        assert_eq!(command("a b'; c"), r"ls 'a b'\''; c'");
+    }
+}

@@ -1,0 +1,116 @@
+//! The shared memory between the tasks that measure and the handlers that answer.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use cybermesh_engine::Status;
+use cybermesh_net::{PeerRole, PeerState};
+use cybermesh_service::time::now_ms;
+use prometheus::proto::MetricFamily;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::checks::{self, Check, DEBUG_REPORT, Severity, merge};
+use super::sample::Sample;
+use super::tracker::{Current, HistoryRow, Tracker};
+
+/// The figures count as unknown after 10 s without a sample.
+const STALE_AFTER: Duration = Duration::from_secs(10);
+
+/// The node's checks and figures.
+#[derive(Serialize, ToSchema)]
+pub struct Health {
+    node: String,
+    time_ms: u64,
+    /// The worst state of all checks.
+    state: Severity,
+    checks: Vec<Check>,
+    current: Current,
+}
+
+/// The figures of each minute, oldest first. The last row is the running minute.
+#[derive(Serialize, ToSchema)]
+pub struct History {
+    rows: Vec<HistoryRow>,
+}
+
+/// The newest results of all measurements of one node. Clones share them.
+#[derive(Clone)]
+pub struct Monitor(Arc<Mutex<Measured>>);
+
+struct Measured {
+    name: String,
+    folder: PathBuf,
+    started: Instant,
+    sampled: Instant,
+    tracker: Tracker,
+    home: Vec<Check>,
+}
+
+impl Monitor {
+    /// Creates a monitor without measurements for the node with this name and home.
+    #[must_use]
+    pub fn new(name: &str, folder: &Path) -> Self {
+        Self(Arc::new(Mutex::new(Measured {
+            name: name.to_owned(),
+            // The commands must work in any working directory.
+            folder: std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned()),
+            started: Instant::now(),
+            sampled: Instant::now(),
+            tracker: Tracker::default(),
+            home: Vec::new(),
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Measured> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a new sample of the node's metrics.
+    pub fn on_metrics(&self, families: &[MetricFamily]) {
+        let mut measured = self.lock();
+        let at_ms = u64::try_from(measured.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let sample = Sample::new(at_ms, families);
+        measured.tracker.step(sample, now_ms());
+        measured.sampled = Instant::now();
+    }
+
+    /// Replaces the checks of the node's home.
+    pub fn on_home_checked(&self, results: Vec<Check>) {
+        self.lock().home = results;
+    }
+
+    /// Returns the answer to `/v1/health`.
+    pub fn health(&self, status: &Status, peers: Vec<PeerState>) -> Health {
+        let measured = self.lock();
+        let mut results = vec![checks::node(status)];
+        // A peer without an address, such as an observer, has to dial this node. A removed validator is not missed.
+        let mut links: Vec<_> = peers
+            .into_iter()
+            .filter(|peer| peer.address.is_some() && peer.role != PeerRole::Removed)
+            .map(checks::link)
+            .collect();
+        links.sort_by(|a, b| a.name.cmp(&b.name));
+        results.extend(links);
+        results.extend(measured.home.iter().cloned());
+        results.extend(measured.tracker.checks.iter().cloned());
+        let age = measured.sampled.elapsed();
+        let current = if age < STALE_AFTER {
+            measured.tracker.current
+        } else {
+            let seen = format!("the node last read its metrics {} s ago", age.as_secs());
+            results.push(Check::warning("metrics", seen, "check the disk and the load", DEBUG_REPORT));
+            Current::default()
+        };
+        let results: Vec<_> =
+            merge(results).into_iter().map(|check| check.at_home(&measured.folder)).collect();
+        let state = results.iter().map(|check| check.state).fold(Severity::Ok, Severity::max);
+        Health { node: measured.name.clone(), time_ms: now_ms(), state, checks: results, current }
+    }
+
+    /// Returns the answer to `/v1/history`.
+    pub fn history(&self) -> History {
+        History { rows: self.lock().tracker.history.clone().into() }
+    }
+}

@@ -1,0 +1,45 @@
+//! The node's gRPC API for queries and submissions. The [`http`] module serves the same data as JSON.
+//!
+//! **Guarantees.** A reply about decided data refers to one certified height, names it, and carries a proof
+//! that verifies from the genesis hash. An admitted item is either decided or reported as refused. Each
+//! refusal has a stable code and a remedy.
+//!
+//! **Refusals.** The API does not listen beyond loopback without TLS. The API refuses requests without a
+//! [right](access), oversized requests, and all store reads after the node has halted.
+//!
+//! **Limits.** The server allows 256 connections and 2,048 of agents, and each client 64 MiB for requests and replies. At most 16 row
+//! reads, 2 block reads and 4 searches run at once, so clients cannot starve consensus of disk I/O. Each call declares
+//! its other limits as constants.
+//!
+//! **Crashes.** The API has no persistent state. A client without an outcome queries the item ID again or
+//! resends the same bytes.
+//!
+//! ```text
+//! listener ─▶ acceptor ─▶ authorize ─▶ service ─┬▶ ReadPool ─▶ chain ─▶ visibility    queries
+//!                                               └▶ visibility ─▶ EngineHandle ─▶ engine      submissions
+//! ```
+
+pub mod access;
+mod agents;
+pub mod audit;
+pub(crate) mod authorize;
+mod calls;
+pub mod chain;
+pub mod console;
+pub mod health;
+pub mod http;
+mod listener;
+mod metered;
+pub mod program;
+mod query;
+mod reads;
+pub mod reports;
+mod search;
+pub mod serve;
+mod transport;
+
+pub use calls::PeerList;
+pub use calls::peer_reply;
+pub use listener::{Listener, Shared, bind};
+pub use serve::{ServeError, serve};
+pub use transport::address_filter::AddressFilter;

@@ -1,0 +1,112 @@
+//! The gRPC form of the calls.
+
+use std::sync::Arc;
+
+use cybermesh_answers::{ms, optional, parse_scope, parse_subject};
+use cybermesh_api::pb::query_server::Query;
+use cybermesh_api::{pb, status};
+use cybermesh_model::chain::Topic;
+use cybermesh_proto::Refusal;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use tonic::{Request, Response, Status};
+
+use super::Queries;
+use super::feed::FeedData;
+use super::watch::{Selection, Start, Step, Subscription};
+use crate::calls::{RpcResult, extension};
+use crate::transport::budget::Account;
+
+type Records = BoxStream<'static, Result<pb::Record, Status>>;
+
+macro_rules! service {
+    ($($call:ident($request:ident) -> $answer:ident;)*) => {
+        #[tonic::async_trait]
+        impl Query for Queries {
+            type WatchEventsStream = Records;
+            type WatchRulesStream = Records;
+
+            $(async fn $call(&self, request: Request<pb::$request>) -> RpcResult<pb::$answer> {
+                Self::$call(self, &extension(&request)?, request.into_inner()).await.map(Response::new)
+            })*
+
+            async fn watch_events(&self, request: Request<pb::WatchRequest>) -> RpcResult<Records> {
+                watch(self, Topic::Events, request).await
+            }
+
+            async fn watch_rules(&self, request: Request<pb::WatchRequest>) -> RpcResult<Records> {
+                watch(self, Topic::Policy, request).await
+            }
+        }
+    };
+}
+
+service! {
+    get_subject(GetSubjectRequest) -> Subject;
+    list_rules(ListRulesRequest) -> RuleList;
+    list_pending_rules(ListPendingRulesRequest) -> PendingRuleList;
+    list_rule_changes(ListRuleChangesRequest) -> RuleChangeList;
+    list_policies(ListPoliciesRequest) -> PolicyList;
+    get_event(GetEventRequest) -> Item;
+    list_events(ListEventsRequest) -> EventList;
+    count_events(CountEventsRequest) -> Counts;
+    list_detectors(ListDetectorsRequest) -> DetectorList;
+    list_agents(ListAgentsRequest) -> AgentList;
+    list_validators(ListValidatorsRequest) -> ValidatorList;
+    get_height(GetHeightRequest) -> Height;
+    get_row(GetRowRequest) -> Row;
+    get_status(GetStatusRequest) -> Status;
+}
+
+fn selection(
+    topic: Topic,
+    pb::WatchRequest { tenant, subject, kind, .. }: &pb::WatchRequest,
+) -> Result<Selection, Refusal> {
+    let subject =
+        if subject.is_empty() && kind.is_empty() { None } else { Some(parse_subject(subject, kind)?) };
+    Ok(Selection {
+        topic: Some(topic),
+        scope: parse_scope(tenant)?.map(str::to_owned),
+        subject,
+        ..Selection::default()
+    })
+}
+
+async fn watch(queries: &Queries, topic: Topic, request: Request<pb::WatchRequest>) -> RpcResult<Records> {
+    let wanted = request.get_ref();
+    let selection = selection(topic, wanted).map_err(|refusal| status::from_refusal(&refusal))?;
+    let start = match optional(&wanted.after) {
+        Some(id) => Start::After(id),
+        None if wanted.since.is_some() => Start::Since(ms(wanted.since)),
+        None => Start::Next,
+    };
+    let account: Arc<Account> = extension(&request)?;
+    let unread = account.charge(0);
+    let subscription = Subscription::open(queries, extension(&request)?, account, selection, start).await?;
+
+    let with_proof = wanted.proof;
+    let chunks = stream::unfold((subscription, unread), move |(mut subscription, mut unread)| async move {
+        unread.set(0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let step = subscription
+            .next(&mut |_, data| {
+                if let FeedData::Message(record) = data {
+                    records.push(Ok(pb::Record {
+                        record: record.record.clone().filter(|_| with_proof),
+                        ..pb::Record::clone(record)
+                    }));
+                    bytes += data.len();
+                }
+            })
+            .await;
+        match step {
+            Step::Entries => {}
+            Step::Idle => records.push(Ok(pb::Record { record_id: subscription.id(), ..Default::default() })),
+            Step::Failed(status) => records.push(Err(status)),
+            Step::Stopped => return None,
+        }
+        unread.set(bytes);
+        Some((stream::iter(records), (subscription, unread)))
+    });
+    Ok(Response::new(chunks.flatten().boxed()))
+}

@@ -1,0 +1,299 @@
+//! The calls of the service `Query`, which gRPC and HTTP share. The crate `cybermesh-answers` builds the answers.
+
+mod detectors;
+mod event;
+pub(crate) mod feed;
+mod grpc;
+mod source;
+pub(crate) mod watch;
+
+use std::sync::Arc;
+
+use cybermesh_answers::{Block, Question, State, optional, parse_scope, pb};
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_net::PeerState;
+use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
+use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Digest, ItemId};
+use tokio::sync::watch::Receiver;
+use tonic::Status;
+
+use crate::access::Rights;
+use crate::calls::{PeerList, peer_reply};
+use crate::chain::decode_stored;
+use crate::health::monitor::Monitor;
+use crate::metered::Protocol;
+use crate::program::PROGRAM;
+use crate::reads::visibility::Audience;
+use crate::reads::{ClientView, Cost, ReadPool, rows};
+use crate::search;
+use feed::Feed;
+
+/// An answer has 20 titles, because each takes the read of a batch.
+const TITLES_MAX: usize = 20;
+
+/// The facts about the answering node that its engine does not know.
+#[derive(Clone)]
+pub struct AnsweringNode {
+    /// The name of the node.
+    pub name: String,
+    /// The node's Ed25519 key, which also identifies a validator that joined after the genesis.
+    pub key: Vec<u8>,
+    /// The peers and their links.
+    pub peers: PeerList,
+    /// The node's checks and its history.
+    pub monitor: Monitor,
+}
+
+impl AnsweringNode {
+    /// Describes a node that has no network, and whose health is not sampled.
+    #[must_use]
+    pub fn alone(name: &str) -> Self {
+        let monitor = Monitor::new(name, std::path::Path::new("."));
+        Self { name: name.to_owned(), key: Vec::new(), peers: Arc::new(Vec::new), monitor }
+    }
+}
+
+/// The state of the calls of one server.
+pub(crate) struct Queries {
+    pub(crate) node: AnsweringNode,
+    pub(crate) reads: Arc<ReadPool>,
+    feed: Arc<Feed>,
+    /// A flag that becomes true when the server shuts down.
+    pub(crate) shutdown: Receiver<bool>,
+}
+
+/// Names a searched subject for the audit log.
+pub(crate) fn about(kind: &str, subject: &str) -> String {
+    format!("{kind:.32} {}", rows::nameless(subject)).trim().to_owned()
+}
+
+impl Queries {
+    pub(crate) fn new(
+        node: AnsweringNode,
+        reads: Arc<ReadPool>,
+        protocol: Protocol,
+        shutdown: Receiver<bool>,
+    ) -> Self {
+        Self { node, feed: Arc::new(Feed::new(Arc::clone(&reads), protocol)), reads, shutdown }
+    }
+
+    /// Answers a question about the state. The audit log gets the decision about the rows of `space` in a named tenant.
+    async fn ask<Q: Question>(
+        &self,
+        rights: &Rights,
+        space: Space,
+        tenant: &str,
+        question: &Q,
+    ) -> Result<Q::Answer, Status> {
+        let tenant = tenant.to_owned();
+        let mut question = question.clone();
+        let height = question.height();
+        let wants_proof = *question.wants_proof();
+        let build = move |view: &ClientView, state: &mut State<'_>| {
+            if let Some(named) = parse_scope(&tenant)?.filter(|scope| *scope != ALL_TENANTS) {
+                view.decide(&Audience::of_subtree(&keys::subtree(space, tenant_of(named))))?;
+            }
+            question.answer(state)
+        };
+        let (mut answer, proof) = self.reads.state(rights, height, wants_proof, build).await?;
+        *Q::proof(&mut answer) = proof;
+        Ok(answer)
+    }
+
+    pub(crate) async fn get_subject(
+        &self,
+        rights: &Rights,
+        request: pb::GetSubjectRequest,
+    ) -> Result<pb::Subject, Status> {
+        rights.set_object(about(&request.kind, &request.subject));
+        let mut subject = self.ask(rights, Space::Rules, &request.tenant, &request).await?;
+        self.add_titles(rights, subject.rule.as_mut_slice()).await?;
+        Ok(subject)
+    }
+
+    pub(crate) async fn list_rules(
+        &self,
+        rights: &Rights,
+        request: pb::ListRulesRequest,
+    ) -> Result<pb::RuleList, Status> {
+        let mut list = self.ask(rights, Space::Rules, &request.tenant, &request).await?;
+        if request.newest {
+            self.add_titles(rights, &mut list.rules).await?;
+        }
+        Ok(list)
+    }
+
+    /// Gives the first automatic rules the titles of their events, as far as the node has these and the client may read them.
+    async fn add_titles(&self, rights: &Rights, rules: &mut [pb::Rule]) -> Result<(), Status> {
+        let caused = Vec::from_iter(rules.iter_mut().filter(|rule| rule.cause.is_some()).take(TITLES_MAX));
+        if caused.is_empty() {
+            return Ok(());
+        }
+        let ids = Vec::from_iter(caused.iter().map(|rule| Digest::from_hex(rule.rests_on.first()?)));
+        let read =
+            move |view: &ClientView| Ok(Vec::from_iter(ids.into_iter().map(|id| title(view, ItemId(id?)))));
+        for (rule, title) in caused.into_iter().zip(self.reads.run(rights, Cost::Rows, read).await?) {
+            rule.title = title;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn list_pending_rules(
+        &self,
+        rights: &Rights,
+        request: pb::ListPendingRulesRequest,
+    ) -> Result<pb::PendingRuleList, Status> {
+        self.ask(rights, Space::Pending, &request.tenant, &request).await
+    }
+
+    pub(crate) async fn list_policies(
+        &self,
+        rights: &Rights,
+        request: pb::ListPoliciesRequest,
+    ) -> Result<pb::PolicyList, Status> {
+        self.ask(rights, Space::Policies, &request.tenant, &request).await
+    }
+
+    pub(crate) async fn list_agents(
+        &self,
+        rights: &Rights,
+        request: pb::ListAgentsRequest,
+    ) -> Result<pb::AgentList, Status> {
+        rights.set_object(about(&request.kind, &request.subject));
+        self.ask(rights, Space::Agents, &request.tenant, &request).await
+    }
+
+    pub(crate) async fn get_row(
+        &self,
+        rights: &Rights,
+        request: pb::GetRowRequest,
+    ) -> Result<pb::Row, Status> {
+        let pb::GetRowRequest { height, proof, .. } = request;
+        let build = move |view: &ClientView, state: &mut State<'_>| {
+            let key = request.name(state)?.key();
+            view.rights.set_object(rows::describe(&key));
+            view.decide(&Audience::of_subtree(&key))?;
+            request.answer(state)
+        };
+        let (row, proof) = self.reads.state(rights, height, proof, build).await?;
+        Ok(pb::Row { proof, ..row })
+    }
+
+    pub(crate) async fn get_height(
+        &self,
+        rights: &Rights,
+        request: pb::GetHeightRequest,
+    ) -> Result<pb::Height, Status> {
+        rights.set_object(format!("height {}", request.height));
+        let wants_proof = request.proof;
+        let cost = if request.page_size == Some(0) { Cost::Rows } else { Cost::Block };
+        let read = move |view: &ClientView| {
+            let proven = view.block(&request)?;
+            let decision = decode_stored(proven.decision.as_ref().map_or(&[], |proven| &proven.decision))?;
+            Ok((Block::new(decision, &proven, 0)?, proven))
+        };
+        let (block, proven) = self.reads.run(rights, cost, read).await?;
+        let (height, proof) =
+            self.reads.state(rights, 0, wants_proof, move |_, state| block.answer(state)).await?;
+        Ok(pb::Height { proof: proof.map(|proof| pb::Proof { block: Some(proven), ..proof }), ..height })
+    }
+
+    pub(crate) async fn get_status(
+        &self,
+        rights: &Rights,
+        request: pb::GetStatusRequest,
+    ) -> Result<pb::Status, Status> {
+        // A halted or removed node reports its status without reading the stores. So does a node that has no proof yet.
+        let mut status = self.reads.local_status();
+        if request.proof && status.certified > 0 && self.reads.engine.status.borrow().refusal().is_none() {
+            status = self.reads.run(rights, Cost::Rows, |view| view.status()).await?;
+        }
+        Ok(pb::Status { node: self.node.name.clone(), ..status })
+    }
+
+    pub(crate) async fn list_validators(
+        &self,
+        rights: &Rights,
+        request: pb::ListValidatorsRequest,
+    ) -> Result<pb::ValidatorList, Status> {
+        let AnsweringNode { name, key, peers, .. } = self.node.clone();
+        let build = move |view: &ClientView, state: &mut State<'_>| {
+            let mut list = request.answer(state)?;
+            let (epoch, set) = state.next_validators()?;
+            let own = set.iter().find(|member| member.ed25519.0.as_slice() == key);
+            list.node = own.map_or(name.as_str(), |member| member.name.as_str()).to_owned();
+            if !view.checked.grants.allow(Permission::Node, Label::Common) {
+                return Ok(list);
+            }
+
+            let peers = peers();
+            for (validator, member) in list.validators.iter_mut().zip(set.iter()) {
+                // The engine may be an epoch ahead of this view, and a client cannot verify that epoch yet.
+                let signed = view
+                    .engine
+                    .heartbeats
+                    .of(member)
+                    .filter(|signed| request.proof && signed.statement.epoch <= epoch);
+                let link =
+                    link(peers.iter().find(|peer| peer.key == member.libp2p), validator.name == list.node);
+                validator.link = Some(pb::ValidatorLink {
+                    heartbeat: signed.map(|signed| encode_canonical(&signed)),
+                    ..link
+                });
+            }
+            Ok(list)
+        };
+        let (list, proof) = self.reads.state(rights, request.height, request.proof, build).await?;
+        Ok(pb::ValidatorList { proof, ..list })
+    }
+
+    pub(crate) async fn list_events(
+        &self,
+        rights: &Rights,
+        request: pb::ListEventsRequest,
+    ) -> Result<pb::EventList, Status> {
+        search::find(&self.reads, rights, request).await
+    }
+
+    pub(crate) async fn count_events(
+        &self,
+        rights: &Rights,
+        request: pb::CountEventsRequest,
+    ) -> Result<pb::Counts, Status> {
+        search::count(&self.reads, rights, request, ClientView::query_of_events).await
+    }
+
+    pub(crate) async fn list_rule_changes(
+        &self,
+        rights: &Rights,
+        request: pb::ListRuleChangesRequest,
+    ) -> Result<pb::RuleChangeList, Status> {
+        search::rules::history(&self.reads, rights, request).await
+    }
+}
+
+fn title(view: &ClientView, id: ItemId) -> Option<String> {
+    let position = *view.engine.state.positions_of(&id).ok()?.first()?;
+    let item = view.transaction(position).ok()?;
+    if view.sees(&Audience::of_transaction(&item)) { optional(&item.event()?.event().title) } else { None }
+}
+
+/// Describes this node's link to a validator.
+fn link(peer: Option<&PeerState>, is_own: bool) -> pb::ValidatorLink {
+    let open = peer.and_then(|peer| peer.link.as_ref());
+    let (state, program) = match open {
+        Some(link) => (pb::LinkState::Linked, link.program.as_ref()),
+        None if is_own => (pb::LinkState::Own, Some(&*PROGRAM)),
+        None => (pb::LinkState::Missing, None),
+    };
+    pb::ValidatorLink {
+        state: state.into(),
+        round_trip_us: open.and_then(|link| link.round_trip?.as_micros().try_into().ok()),
+        error: peer.and_then(|peer| optional(&peer_reply(peer.clone()).last_error)),
+        build: program.map(|program| program.build.clone()),
+        supports: program.map(|program| program.supported.to_string()),
+        heartbeat: None,
+    }
+}

@@ -1,0 +1,257 @@
+//! Builds the replies that contain proven state rows: single rows, key ranges, or a whole subtree. A list of ranges
+//! leaves out the rows that the client may not see, and its `next` key never names such a row.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use cybermesh_api::pb;
+use cybermesh_executor::tree;
+use cybermesh_executor::tree::TreeView as _;
+use cybermesh_model::rows::keys::Bounds;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::view::View as _;
+use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
+use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
+use cybermesh_proto::reader::is_pseudonym;
+use cybermesh_proto::scope::{is_scope, tenant_of};
+use cybermesh_proto::snapshot::{PartRequest, TreeName};
+use cybermesh_proto::state_proof::{scope_of, subtree_of};
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_state::store::{Version, prefix_end};
+
+use super::ClientView;
+use super::visibility::{Audience, PATH_SPACES};
+use crate::chain::ReadError;
+
+/// A page has at most 200 rows, which take a few hundred kilobytes with their proofs.
+pub(crate) const ROWS_MAX: usize = 200;
+/// A page ends once its proofs reach 2 MiB. The last proof may exceed this limit.
+const PAGE_BYTES: usize = 2 * 1024 * 1024;
+
+impl ClientView {
+    pub(crate) fn row(&self, request: &pb::RowRequest) -> Result<pb::RowReply, ReadError> {
+        let version = &self.version(request.height)?;
+        let key = &request.key;
+        check_row_key(key, "key")?;
+        self.decide(&Audience::of_subtree(key))?;
+        Ok(pb::RowReply { decision: Some(self.proven(version.height())?), proof: prove(version, key)? })
+    }
+
+    /// Proves the presence or absence of each named row. One refused key fails the whole request.
+    pub(crate) fn rows_by_key(&self, request: &pb::RowsRequest) -> Result<pb::RowsReply, ReadError> {
+        if request.keys.len() > ROWS_MAX {
+            return Err(
+                Refusal::new(Code::ApiArgument, format!("keys: at most {ROWS_MAX} are allowed")).into()
+            );
+        }
+        let version = self.version(request.height)?;
+
+        let mut subtrees = BTreeSet::new();
+        for key in &request.keys {
+            check_row_key(key, "keys")?;
+            // All rows of a subtree have the same audience.
+            if subtrees.insert(subtree_of(key)) {
+                self.decide(&Audience::of_subtree(key))?;
+            }
+        }
+
+        let mut proofs = Vec::new();
+        let mut bytes = 0_usize;
+        for key in &request.keys {
+            if bytes >= PAGE_BYTES {
+                return Err(
+                    Refusal::new(Code::ApiArgument, "keys: the rows are too large; ask for fewer").into()
+                );
+            }
+            let proof = prove(&version, key)?;
+            bytes = bytes.saturating_add(proof.len());
+            proofs.push(proof);
+        }
+        Ok(pb::RowsReply { decision: Some(self.proven(version.height())?), proofs, next: Vec::new() })
+    }
+
+    pub(crate) fn rows(&self, request: &pb::RowsRequest) -> Result<pb::RowsReply, ReadError> {
+        check_key(&request.from, "from")?;
+        check_key(&request.below, "below")?;
+        let limit = match request.limit as usize {
+            0 => ROWS_MAX,
+            limit => limit.min(ROWS_MAX),
+        };
+        let version = self.version(request.height)?;
+        self.scan(&version, self.visible_ranges(&version, &request.from, &request.below), limit)
+    }
+
+    /// Cuts a range into the subtrees that the client may see, ascending. The time of a request therefore does not
+    /// depend on hidden rows.
+    fn visible_ranges(&self, version: &Version, from: &[u8], below: &[u8]) -> Vec<Bounds> {
+        let mut ranges = Vec::new();
+        for scope in version.tree().tenants() {
+            for space in Space::ALL {
+                let id = keys::subtree(space, scope);
+                let paths = PATH_SPACES.contains(&space).then(|| paths_of(space, scope));
+                for (start, end) in [keys::whole(id.clone())].into_iter().chain(paths) {
+                    let (from, below) = (from.max(&start), below.min(&end));
+                    if from < below && self.sees(&Audience::of_subtree(&id)) {
+                        ranges.push((from.to_vec(), below.to_vec()));
+                    }
+                }
+            }
+        }
+        ranges.sort_unstable();
+        ranges
+    }
+
+    /// Returns the first page of the rows in some ranges, all of which the client may see.
+    pub(crate) fn scan(
+        &self,
+        version: &Version,
+        ranges: impl IntoIterator<Item = Bounds>,
+        limit: usize,
+    ) -> Result<pb::RowsReply, ReadError> {
+        let mut page = pb::RowsReply { decision: Some(self.proven(version.height())?), ..Default::default() };
+        let mut bytes = 0_usize;
+        for (mut from, below) in ranges {
+            while let Some((key, _)) = version.first(&from, &below)? {
+                if page.proofs.len() >= limit || bytes >= PAGE_BYTES {
+                    return Ok(pb::RowsReply { next: key, ..page });
+                }
+                let proof = prove(version, &key)?;
+                bytes = bytes.saturating_add(proof.len());
+                page.proofs.push(proof);
+                from = keys::successor(&key);
+            }
+        }
+        Ok(page)
+    }
+
+    /// Returns a page of a subtree, which has the limits of a snapshot's part.
+    pub(crate) fn subtree(&self, request: &pb::SubtreeRequest) -> Result<pb::SubtreeReply, ReadError> {
+        let id = request.subtree.as_slice();
+        let invalid =
+            || Refusal::new(Code::ApiArgument, "subtree: expected a space, a scope and a zero byte");
+        if subtree_of(id) != Some(id) {
+            return Err(invalid().into());
+        }
+        let version = self.version(request.height)?;
+        let mut wanted = PartRequest::all(version.height(), TreeName::new(id.to_vec()).ok_or_else(invalid)?);
+        if !request.from.is_empty() {
+            let invalid = || Refusal::new(Code::ApiArgument, "from: a hashed key has 32 bytes");
+            wanted.from = Digest::from_slice(&request.from).ok_or_else(invalid)?;
+        }
+        self.decide(&Audience::of_subtree(id))?;
+        let entry = tree::prove_entry(version.tree(), id).ok_or_else(|| unknown_tenant(id))?;
+        let mut rows = Vec::new();
+        for (key, value) in tree::part(&version, &wanted)?.iter().flat_map(|part| part.rows.iter()) {
+            rows.push(pb::StateRow { key: key.as_slice().to_vec(), value: value.as_slice().to_vec() });
+        }
+        Ok(pb::SubtreeReply {
+            decision: Some(self.proven(version.height())?),
+            entry: encode_canonical(&entry),
+            rows,
+        })
+    }
+}
+
+/// Returns the range of the subtrees of all paths below a tenant.
+pub(crate) fn paths_of(space: Space, tenant: &str) -> Bounds {
+    let from = [&[space as u8], tenant.as_bytes(), b"/"].concat();
+    let below = prefix_end(&from);
+    (from, below)
+}
+
+/// Refuses a scope that is invalid, of an unknown tenant, or outside the client's grants.
+pub(crate) fn check_scope(view: &ClientView, version: &Version, scope: &str) -> Result<(), Refusal> {
+    if !is_scope(scope) {
+        return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name"));
+    }
+    let tenant = tenant_of(scope);
+    if tenant == ALL_TENANTS {
+        return Ok(());
+    }
+    view.rights.decide(&view.checked, Permission::Rules, Label::Tenant(tenant))?;
+    if !version.tree().has_tenant(tenant) {
+        return Err(unknown_tenant(&keys::subtree(Space::Rules, tenant)));
+    }
+    Ok(())
+}
+
+/// Returns `*`, and the named tenant or else all tenants of the client.
+pub(crate) fn tenants(
+    view: &ClientView,
+    version: &Version,
+    named: Option<&str>,
+) -> Result<BTreeSet<String>, Refusal> {
+    let mut tenants = match named {
+        None => view.scopes(Permission::Rules, version.tree()),
+        Some(path) if path.contains('/') => {
+            return Err(Refusal::new(Code::ApiArgument, "tenant: expected a tenant, and not a path"));
+        }
+        Some(tenant) => {
+            check_scope(view, version, tenant)?;
+            [tenant.to_owned()].into()
+        }
+    };
+    tenants.insert(ALL_TENANTS.to_owned());
+    Ok(tenants)
+}
+
+pub(crate) fn prove(version: &Version, key: &[u8]) -> Result<Vec<u8>, ReadError> {
+    Ok(encode_canonical(&version.proof(key)?.ok_or_else(|| unknown_tenant(key))?))
+}
+
+/// Returns the refusal for a key or a subtree id whose scope the state does not have.
+pub(crate) fn unknown_tenant(key: &[u8]) -> Refusal {
+    let name = tenant_of(scope_of(key).unwrap_or_default()).escape_debug();
+    Refusal::new(
+        Code::ApiNotFound,
+        format!("the chain has no tenant {name}; a tenant exists from its first key or grant"),
+    )
+}
+
+/// Names a row or a subtree for the audit log, such as `Subjects acme ip 10.0.0.5`. Names that are not text appear
+/// in hex.
+pub(crate) fn describe(key: &[u8]) -> String {
+    let Some(space) = Space::of(key) else { return "no space".into() };
+    let key = key.get(..STATE_KEY_BYTES_MAX).unwrap_or(key);
+    let name = match space {
+        Space::Subjects | Space::Rules => {
+            let mut parts = keys::name_of(key).split(|byte| *byte == 0).map(printable);
+            format!("{} {}", parts.next().unwrap_or_default(), nameless(&parts.next().unwrap_or_default()))
+        }
+        Space::Roles | Space::Principals | Space::Tenants => printable(keys::name_of(key)),
+        Space::Scopes | Space::Agents | Space::Peers | Space::Readers => printable(keys::name_of(key)),
+        _ => hex::encode(keys::name_of(key)),
+    };
+    let scope = printable(scope_of(key).unwrap_or_default().as_bytes());
+    format!("{space:?} {scope} {name}").trim_end().to_owned()
+}
+
+/// Returns `?` in the place of a searched value that could be a person's name, because no erasure reaches the audit log.
+/// An address, a prefix and a pseudonym stay.
+pub(crate) fn nameless(value: &str) -> &str {
+    let address =
+        value.trim_end_matches(|next: char| next.is_ascii_digit()).strip_suffix('/').unwrap_or(value);
+    if value.is_empty() || is_pseudonym(value) || address.parse::<IpAddr>().is_ok() { value } else { "?" }
+}
+
+fn printable(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { ' ' }).collect()
+}
+
+fn check_row_key(key: &[u8], name: &str) -> Result<(), ReadError> {
+    check_key(key, name)?;
+    if scope_of(key).is_none() {
+        let note = format!("{name}: expected a space, a scope and a zero byte");
+        return Err(Refusal::new(Code::ApiArgument, note).into());
+    }
+    Ok(())
+}
+
+fn check_key(key: &[u8], name: &str) -> Result<(), ReadError> {
+    if (1..=STATE_KEY_BYTES_MAX).contains(&key.len()) {
+        return Ok(());
+    }
+    let note = format!("{name}: the key has {} bytes, but must have 1 to {STATE_KEY_BYTES_MAX}", key.len());
+    Err(Refusal::new(Code::ApiArgument, note).into())
+}

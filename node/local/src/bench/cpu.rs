@@ -1,0 +1,176 @@
+//! Measures CPU time through Linux's `/proc`: for each process, for each thread name, and for signature
+//! verification alone.
+//!
+//! Every replica verifies every bundle, so the cost of verification is an upper bound for the throughput of a
+//! cluster.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::ToSocketAddrs;
+use std::time::{Duration, Instant};
+
+use cybermesh_keys::{Fast, Signer as _};
+use cybermesh_proto::event::{Bundle, Demand, Signer, verify_batch};
+
+use crate::admin;
+use crate::produce::Producer;
+
+/// Length of a clock tick in `/proc`, which counts 100 ticks per second on every Linux.
+const TICK_US: u64 = 10_000;
+/// The label for CPU time of threads that have exited.
+const ENDED_THREADS: &str = "others";
+/// Number of bundles verified at once, the same as in a node.
+pub(super) const VERIFY_BATCH: usize = 256;
+/// Duration of the signature measurement: 50 clock ticks.
+const MEASURE_FOR: Duration = Duration::from_millis(500);
+
+/// A node. Only `dev` knows the ids of its processes, which also give the time of each thread.
+#[derive(Clone)]
+pub struct Process {
+    /// The name in the report.
+    pub name: String,
+    /// The id of the process, if it runs on this machine.
+    pub pid: Option<u32>,
+    /// The address of the node's metrics.
+    pub admin: Option<String>,
+}
+
+impl Process {
+    fn used(&self) -> Option<CpuTime> {
+        if let Some(pid) = self.pid {
+            return used(pid);
+        }
+        let metrics = self
+            .admin
+            .as_ref()?
+            .to_socket_addrs()
+            .ok()?
+            .find_map(|address| admin::get(address, "/metrics").ok())?;
+        let seconds = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "))?;
+        Some(CpuTime { us: (seconds.parse::<f64>().ok()? * 1e6) as u64, threads: BTreeMap::new() })
+    }
+}
+
+/// The CPU time that a process has used.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct CpuTime {
+    /// The processor time in microseconds.
+    pub us: u64,
+    /// CPU time in µs by thread name.
+    pub threads: BTreeMap<String, u64>,
+}
+
+/// Measures the CPU time of the nodes and of this process.
+pub struct CpuMeter {
+    nodes: Vec<(Process, CpuTime)>,
+    own_us: u64,
+}
+
+impl CpuMeter {
+    /// Starts the measurement.
+    pub fn start(nodes: &[Process]) -> Self {
+        let nodes = nodes.iter().filter_map(|node| Some((node.clone(), node.used()?))).collect();
+        Self { nodes, own_us: own_us() }
+    }
+
+    /// Returns the CPU time since the start for each node, and for this process in µs. Nodes that have exited
+    /// are omitted.
+    pub fn read(&self) -> (Vec<(String, CpuTime)>, u64) {
+        let since =
+            |(node, before): &(Process, CpuTime)| Some((node.name.clone(), node.used()?.since(before)));
+        (self.nodes.iter().filter_map(since).collect(), own_us().saturating_sub(self.own_us))
+    }
+}
+
+impl CpuTime {
+    fn since(mut self, before: &Self) -> Self {
+        self.us = self.us.saturating_sub(before.us);
+        for (name, us) in &mut self.threads {
+            *us = us.saturating_sub(before.threads.get(name).copied().unwrap_or_default());
+        }
+        let known = self.threads.values().sum();
+        self.threads.insert(ENDED_THREADS.to_owned(), self.us.saturating_sub(known));
+        self
+    }
+}
+
+/// Returns the CPU time of this process in µs, or 0 without `/proc`.
+fn own_us() -> u64 {
+    processor_us("self").unwrap_or_default()
+}
+
+/// Returns the CPU time of a process in µs. `process` is a process id or `self`.
+pub fn processor_us(process: &str) -> Option<u64> {
+    time(&format!("/proc/{process}/stat")).map(|(_, us)| us)
+}
+
+fn used(pid: u32) -> Option<CpuTime> {
+    let (_, us) = time(&format!("/proc/{pid}/stat"))?;
+    let mut threads = BTreeMap::new();
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
+        // A thread that has just exited is skipped.
+        if let Some((name, us)) = time(&thread.path().join("stat").to_string_lossy()) {
+            *threads.entry(name).or_default() += us;
+        }
+    }
+    Some(CpuTime { us, threads })
+}
+
+fn time(file: &str) -> Option<(String, u64)> {
+    parse(&fs::read_to_string(file).ok()?)
+}
+
+/// Parses a `stat` line into the name and the sum of user and system time (fields 14 and 15). The name may
+/// contain any character.
+fn parse(stat: &str) -> Option<(String, u64)> {
+    let (head, fields) = stat.rsplit_once(')')?;
+    let mut fields = fields.split_whitespace().skip(11);
+    let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    let name = head.split_once('(')?.1.to_owned();
+    Some((name, user.saturating_add(system).saturating_mul(TICK_US)))
+}
+
+/// Measures the CPU time in ns to verify the signatures of the bundles, for each of their events. The function returns
+/// 0 if the time cannot be measured.
+pub(super) fn signature_ns<'a>(bundles: impl Iterator<Item = &'a [u8]>, producers: &[Producer]) -> u64 {
+    let key_lists: BTreeMap<_, _> =
+        producers.iter().map(|producer| (producer.keys.key_list().kid(), producer.keys.key_list())).collect();
+    let bundles = bundles.filter_map(|bytes| Bundle::decode(bytes.to_vec()).ok());
+    // Every signature present is verified, even if only Ed25519 is required.
+    let with_signer = |bundle: Bundle| {
+        let key_list = *key_lists.get(&bundle.seal().producer())?;
+        Some((bundle, Signer { key_list, demand: Demand::Ed25519 }))
+    };
+    let bundles: Vec<_> = bundles.filter_map(with_signer).take(VERIFY_BATCH).collect();
+    let begin = Instant::now();
+    let before = own_us();
+    let mut valid = 0;
+    while begin.elapsed() < MEASURE_FOR {
+        let verified = verify_batch(bundles.clone(), &Fast).into_iter().flatten();
+        valid += verified.map(|bundle| bundle.get().events().len() as u64).sum::<u64>();
+    }
+    own_us().saturating_sub(before).saturating_mul(1000).checked_div(valid).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stat_line_with_spaces_and_brackets_in_name_parses() {
+        let line = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 25 17 0 0 20 0 1 0 100 200 300";
+        assert_eq!(parse(line), Some(("a) b (c".to_owned(), 420_000)));
+        assert_eq!(parse("42 (a"), None);
+    }
+
+    #[test]
+    fn time_of_ended_threads_counts_for_their_process() {
+        let used = |us, threads: &[(&str, u64)]| CpuTime {
+            us,
+            threads: threads.iter().map(|(name, us)| ((*name).to_owned(), *us)).collect(),
+        };
+        let before = used(100, &[("admission", 60), ("short", 30)]);
+        let since = used(500, &[("admission", 360), ("late", 50)]).since(&before);
+        assert_eq!(since, used(400, &[("admission", 300), ("late", 50), (ENDED_THREADS, 50)]));
+    }
+}

@@ -1,0 +1,164 @@
+//! Runs one round at a fixed rate, or several rounds to find the highest rate that the cluster sustains.
+
+use std::thread::available_parallelism;
+use std::time::Duration;
+
+use cybermesh_client::{Backoff, Client};
+use cybermesh_kafka::Connection;
+use cybermesh_service::Failure;
+use cybermesh_service::process::blocking;
+use futures::future::try_join_all;
+use tokio::time::Instant;
+
+use super::broker::BrokerRound;
+use super::schedule::{self, Load, ScheduledBundle};
+use super::{CpuMeter, CpuTime, Process, Stats, connection, cpu};
+use crate::produce::Producer;
+
+/// Delay between signing and the first event, so that all connections are open.
+const START_DELAY: Duration = Duration::from_millis(500);
+/// Time to wait for outcomes after the last event, longer than any view change.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time to wait for a backlog to clear before the next round.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// A rate counts as sustained if 99 % of the events are certified within this time, so no backlog builds up.
+const SUSTAINED_P99_US: u64 = 1_000_000;
+/// The search stops when its interval is 1/64 of the rate, which gives the result to about 1 %.
+const BISECTIONS: u32 = 6;
+
+/// The results of a round.
+pub struct Round {
+    /// The load that was offered.
+    pub load: Load,
+    /// The outcomes and their latencies.
+    pub stats: Stats,
+    /// CPU time of each local node, by node name.
+    pub nodes: Vec<(String, CpuTime)>,
+    /// The generator's own processor time in microseconds.
+    pub own_us: u64,
+    /// CPU time in ns to verify signatures, for each event.
+    pub signature_ns: u64,
+}
+
+impl Round {
+    /// Returns whether the cluster applied and certified all events in time.
+    pub fn is_sustained(&self) -> bool {
+        let Stats { sent, certified, .. } = &self.stats;
+        self.stats.applied() == *sent
+            && certified.len() == *sent
+            && certified.value_at_quantile(0.99) <= SUSTAINED_P99_US
+    }
+
+    /// Returns the events per second that the local nodes would reach if all cores only verified signatures.
+    pub fn ceiling(&self) -> Option<u64> {
+        let cores = available_parallelism().map_or(1, |cores| cores.get() as u64);
+        let each_ns = self.signature_ns.saturating_mul(self.nodes.len().max(1) as u64);
+        cores.saturating_mul(1_000_000_000).checked_div(each_ns)
+    }
+}
+
+/// Runs one round, through the broker if there is one. All events of a producer go to the same node or partition, so
+/// that they arrive in order.
+pub async fn round(
+    clients: &mut [Client],
+    broker: Option<&Connection>,
+    producers: &mut [Producer],
+    load: Load,
+    nodes: &[Process],
+) -> Result<Round, Failure> {
+    let connections = schedule::sign(clients.len(), producers, load)?;
+    let per_sample = cpu::VERIFY_BATCH.div_ceil(connections.len().max(1));
+    let bundles = connections
+        .iter()
+        .flat_map(|connection| connection.iter().take(per_sample))
+        .map(|due| due.bytes.as_slice());
+    let signature_ns = cpu::signature_ns(bundles, producers);
+
+    let (meter, stats) = if let Some(broker) = broker {
+        let prepared = BrokerRound::prepare(broker, connections)?;
+        let empty = stats()?;
+        let meter = CpuMeter::start(nodes);
+        let start = Instant::now().into_std() + START_DELAY;
+        (meter, blocking(move || prepared.run(start, OUTCOME_TIMEOUT, empty)).await??)
+    } else {
+        (CpuMeter::start(nodes), send_to_nodes(clients, connections).await?)
+    };
+    let (nodes, own_us) = meter.read();
+
+    let round = Round { load, stats, nodes, own_us, signature_ns };
+    // A backlog would slow the next round down, and the next command would use its sequence numbers again.
+    if !round.is_sustained() {
+        wait_until_drained(clients).await?;
+    }
+    Ok(round)
+}
+
+async fn send_to_nodes(
+    clients: &mut [Client],
+    connections: Vec<Vec<ScheduledBundle>>,
+) -> Result<Stats, Failure> {
+    let start = Instant::now() + START_DELAY;
+    let work = clients.iter_mut().zip(connections).map(async |(client, bundles)| {
+        Ok::<_, Failure>(connection::run(client, bundles, start, OUTCOME_TIMEOUT, stats()?).await?)
+    });
+    let mut sum = stats()?;
+    for stats in &try_join_all(work).await? {
+        sum.add(stats).map_err(|error| Failure::usage(error.to_string(), ""))?;
+    }
+    Ok(sum)
+}
+
+fn stats() -> Result<Stats, Failure> {
+    Stats::new().map_err(|error| Failure::usage(error.to_string(), ""))
+}
+
+/// Waits until no node has a backlog, for at most [`DRAIN_TIMEOUT`].
+async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
+    let until = Instant::now() + DRAIN_TIMEOUT;
+    let mut backoff = Backoff::default();
+    while Instant::now() < until {
+        let mut has_backlog = false;
+        for client in clients.iter_mut() {
+            let (status, _) = client.status().await?;
+            has_backlog |= status.waiting > 0 || status.certified < status.applied;
+        }
+        if !has_backlog {
+            break;
+        }
+        backoff.wait().await;
+    }
+    Ok(())
+}
+
+/// Searches for the highest sustained rate: doubles the rate until a round fails, then bisects. The function
+/// returns all rounds.
+pub async fn highest(
+    clients: &mut [Client],
+    broker: Option<&Connection>,
+    producers: &mut [Producer],
+    load: Load,
+    nodes: &[Process],
+) -> Result<Vec<Round>, Failure> {
+    let mut sustained = 0;
+    let mut failed = None::<u64>;
+    let mut rate = load.rate;
+    let mut rounds = Vec::new();
+    for _ in 0..BISECTIONS + 10 {
+        let round = round(clients, broker, producers, Load { rate, ..load }, nodes).await?;
+        if round.is_sustained() {
+            sustained = rate;
+        } else {
+            failed = Some(rate);
+        }
+        rounds.push(round);
+        let Some(failed) = failed else {
+            rate = rate.saturating_mul(2);
+            continue;
+        };
+        if failed.saturating_sub(sustained) <= (failed >> BISECTIONS).max(1) {
+            break;
+        }
+        rate = sustained.midpoint(failed);
+    }
+    Ok(rounds)
+}

@@ -1,0 +1,168 @@
+//! Generates, bundles and signs the events of a round, before its clock starts.
+//!
+//! Each event has a time of arrival. A bundle leaves when a producer that saw these arrivals would send it.
+
+use std::time::Duration;
+
+use cybermesh_client::{BundleSize, GATHER_MAX, Place, UnsignedEvent};
+use cybermesh_keys::Signer as _;
+use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_service::Failure;
+use cybermesh_service::time::now_ms;
+
+use super::workload::{self, Subjects};
+use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
+
+/// Memory limit for the bundles of one round, enough for 60 s at 80,000 events/s.
+const BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
+/// An event takes about 250 bytes without its payload and its share of the signatures.
+const EVENT_BYTES: u64 = 250;
+
+/// The parameters of a round.
+#[derive(Clone, Copy)]
+pub struct Load {
+    /// Events per second.
+    pub rate: u64,
+    /// The length of the round.
+    pub seconds: u64,
+    /// The bytes of each payload.
+    pub payload: usize,
+    /// The subjects that the events name.
+    pub subjects: Subjects,
+    /// The fixed number of events in a bundle, or `None` to bundle the events as they come.
+    pub bundle: Option<u64>,
+    /// The signatures of each bundle.
+    pub signature_mode: SignatureMode,
+}
+
+/// A signed bundle. Its times count from the start of the round.
+pub(super) struct ScheduledBundle {
+    /// The time to send the bundle.
+    pub(super) at: Duration,
+    /// The arrival of each event.
+    pub(super) events_at: Vec<Duration>,
+    pub(super) bytes: Vec<u8>,
+}
+
+/// Signs all bundles of a round, on one thread for each producer, and groups them by connection.
+pub(super) fn sign(
+    connections: usize,
+    producers: &mut [Producer],
+    load: Load,
+) -> Result<Vec<Vec<ScheduledBundle>>, Failure> {
+    let (count, producer_count) = (load.rate.saturating_mul(load.seconds), producers.len());
+    if load.bytes(producer_count as u64) > BYTES_MAX {
+        let what = "the events of one round would need more than 4 GiB of memory";
+        return Err(Failure::usage(what, "lower --seconds or --rate"));
+    }
+    // The numbers continue those of earlier rounds and runs, so that a new subject is new to the chain.
+    let first = producers.iter().map(|producer| producer.seq.saturating_sub(1)).fold(0, u64::wrapping_add);
+    let start_ms = now_ms();
+    let arrival = move |nth: u64| {
+        let at = Duration::from_nanos(nth.saturating_mul(1_000_000_000) / load.rate.max(1));
+        let at_ms = start_ms.saturating_add(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
+        (at, workload::finding(load.subjects, first.wrapping_add(nth), at_ms, load.payload))
+    };
+    let mut schedules: Vec<Vec<ScheduledBundle>> = (0..connections).map(|_| Vec::new()).collect();
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for (producer, index) in producers.iter_mut().zip(0_u64..) {
+            let arrivals = (index..count).step_by(producer_count).map(arrival);
+            threads.push(scope.spawn(move || bundle(producer, arrivals, load.bundle)));
+        }
+        for (index, thread) in threads.into_iter().enumerate() {
+            let bundles = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            if let Some(schedule) = schedules.get_mut(index % connections.max(1)) {
+                schedule.extend(bundles);
+            }
+        }
+        Ok::<(), Failure>(())
+    })?;
+    for schedule in &mut schedules {
+        schedule.sort_by_key(|bundle| bundle.at);
+    }
+    Ok(schedules)
+}
+
+impl Load {
+    /// Estimates the memory for the bundles of a round.
+    fn bytes(self, producers: u64) -> u64 {
+        let signature_bytes = match self.signature_mode {
+            SignatureMode::Ed25519 => 150,
+            SignatureMode::Hybrid => 2650,
+        };
+        // A producer closes 200 bundles a second by time, and one event in 50 is critical.
+        let bundles =
+            self.bundle.map_or((producers * 200 + self.rate / 50).min(self.rate), |size| self.rate / size);
+        let events = self.rate.saturating_mul(EVENT_BYTES.saturating_add(self.payload as u64));
+        events.saturating_add(bundles.saturating_mul(signature_bytes)).saturating_mul(self.seconds)
+    }
+}
+
+/// Bundles the events of one producer. A bundle of a fixed size waits for all its events, also after a critical one.
+fn bundle(
+    producer: &mut Producer,
+    mut arrivals: impl Iterator<Item = (Duration, Event)>,
+    fixed: Option<u64>,
+) -> Result<Vec<ScheduledBundle>, Failure> {
+    let (size, kid) = (BundleSize::MAX.at_most(fixed, None), producer.keys.key_list().kid());
+    let mut waiting: Vec<(Duration, UnsignedEvent)> = Vec::new();
+    let mut bundles: Vec<ScheduledBundle> = Vec::new();
+    loop {
+        for (at, event) in arrivals.by_ref().take(BUNDLE_EVENTS_MAX + 1 - waiting.len()) {
+            let seq = producer.seq;
+            let event = UnsignedEvent::new(producer.complete(event), kid, BENCH_STREAM, seq);
+            let event =
+                event.map_err(|refusal| Failure::refused("--payload gives an invalid event", refusal))?;
+            waiting.push((
+                at,
+                if fixed.is_some() { UnsignedEvent { place: Place::Any, ..event } } else { event },
+            ));
+        }
+        let Some(&(first_at, _)) = waiting.first() else { return Ok(bundles) };
+        let until = bundles.last().map_or(first_at, |last| first_at.max(last.at + GATHER_MAX));
+        let due =
+            if fixed.is_some() { waiting.len() } else { waiting.partition_point(|(at, _)| *at <= until) };
+        let count = size.first_bundle(waiting.iter().take(due).map(|(_, event)| event));
+        let (events_at, events): (Vec<_>, Vec<_>) = waiting.drain(..count).unzip();
+        let is_critical = events.last().is_some_and(|last| last.place == Place::Last);
+        let is_closed_early = fixed.is_some() || count < due || is_critical;
+        let at = if is_closed_early { events_at.last().copied().unwrap_or(until) } else { until };
+        let bytes = producer.seal(events.into_iter().map(|event| event.bytes).collect())?;
+        bundles.push(ScheduledBundle { at, events_at, bytes });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_keys::{KeyRole, KeySet};
+    use cybermesh_proto::event::Bundle;
+    use cybermesh_proto::keys::Algorithm;
+
+    use super::*;
+
+    /// Bundles events with these arrivals in ms and severities. Returns the time and the size of each bundle.
+    fn bundles(arrivals: &[(u64, u32)], fixed: Option<u64>) -> Vec<(u128, usize)> {
+        let keys = KeySet::from_seeds(KeyRole::Producer, Algorithm::MlDsa44, |_| [1; 32]).unwrap();
+        let arrivals = arrivals.iter().map(|&(ms, severity_id)| {
+            (Duration::from_millis(ms), Event { severity_id, ..workload::finding(Subjects::New, ms, 1, 8) })
+        });
+        let bundles = bundle(&mut Producer::new(keys, "n", "acme"), arrivals, fixed).unwrap();
+        let size = |bytes| Bundle::decode(bytes).unwrap().events().len();
+        bundles.into_iter().map(|bundle| (bundle.at.as_millis(), size(bundle.bytes))).collect()
+    }
+
+    const ARRIVALS: [(u64, u32); 7] = [(0, 1), (1, 1), (4, 1), (6, 1), (7, 5), (8, 1), (50, 1)];
+
+    #[test]
+    fn idle_producer_sends_at_once_and_busy_one_gathers_until_a_critical_event() {
+        assert_eq!(bundles(&ARRIVALS, None), [(0, 1), (5, 2), (7, 2), (12, 1), (50, 1)]);
+    }
+
+    #[test]
+    fn fixed_size_holds_for_all_bundles_but_the_last() {
+        assert_eq!(bundles(&ARRIVALS, Some(3)), [(4, 3), (8, 3), (50, 1)]);
+        assert_eq!(bundles(&[(0, 1); 600], Some(256)), [(0, 256), (0, 256), (0, 88)]);
+    }
+}

@@ -1,0 +1,374 @@
+//! Creates a local cluster on free ports, and starts and kills its nodes and bridges.
+
+use std::fs::{File, OpenOptions, Permissions};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+
+use cybermesh_api::pb;
+use cybermesh_bridge::{inbound_topics, outbound_topics};
+use cybermesh_client::{Channels, Client, Endpoint, Endpoints, OwnProducer};
+use cybermesh_kafka::EmbeddedBroker;
+use cybermesh_proto::event::Demand;
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::{ChainId, Code};
+use cybermesh_server::home::{Cluster, ClusterPlan, CreatedNode, NodePlan, ProducerPlan, make_cluster};
+use cybermesh_service::SetupError;
+use cybermesh_service::tls::TlsSettings;
+
+use crate::bridge::LocalBridge;
+
+/// The enrolled agent's home in the folder of `cybermesh dev`.
+pub const AGENT_HOME: &str = "agent";
+/// The ticket's file in the folder of `cybermesh dev`.
+pub const AGENT_TICKET: &str = "agent.ticket";
+/// The first producer of `dev` and of compose, whose critical anomalies the ready policy blocks.
+pub const DETECTOR: &str = "detector";
+/// The producer with whose key the gateway signs by default.
+pub const SENSOR: &str = "sensor";
+/// That producer's key file in a cluster's folder.
+pub const SENSOR_KEY: &str = "producers/sensor.key";
+/// The key file in a cluster's folder that signs redrives by default.
+pub const SERVICE_KEY: &str = "service.key";
+/// The file in a node's home that receives the node's output.
+const LOG_FILE: &str = "node.log";
+/// The nodes keep only 256 MiB free, because the disk of a laptop is often nearly full.
+const RESERVE_MIB: u64 = 256;
+/// Each node reserves 10 ports.
+const PORTS_PER_NODE: u16 = 10;
+/// A node uses four of its ports, and its bridge the fifth.
+const PORTS_USED: u16 = 5;
+/// Distance between candidate port ranges, so that clusters do not overlap.
+const PORT_STEP: u16 = 400;
+
+/// A node of a local cluster.
+pub struct LocalNode {
+    /// The node's name and addresses.
+    pub plan: NodePlan,
+    /// The node's home folder.
+    pub home: PathBuf,
+    /// The number of times the node was started.
+    pub starts: u32,
+    child: Option<Child>,
+}
+
+/// A local cluster. Dropping the cluster kills its processes.
+pub struct LocalCluster {
+    /// The folder with the homes, the keys and `endpoints.json`.
+    pub folder: PathBuf,
+    /// The genesis.
+    pub genesis: TrustedGenesis,
+    /// The genesis hash.
+    pub chain: ChainId,
+    /// The nodes, in the order of the genesis.
+    pub nodes: Vec<LocalNode>,
+    /// The bridge beside each node. A bridge starts and ends independently of its node.
+    pub bridges: Vec<LocalBridge>,
+    /// Key files of the administrators.
+    pub administrators: Vec<PathBuf>,
+    /// Key files of the producers.
+    pub producers: Vec<PathBuf>,
+    /// The settings for connections to the nodes, with the client certificate if the nodes use TLS.
+    pub channels: Channels,
+    /// The folder of the client certificate, relative to the cluster's folder.
+    tls: Option<PathBuf>,
+    /// The address of the embedded broker, if the cluster uses that broker.
+    embedded: Option<String>,
+    program: PathBuf,
+}
+
+impl LocalCluster {
+    /// Creates the homes of a cluster without starting the nodes. `program` is the path of the `cybermesh`
+    /// binary.
+    pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, SetupError> {
+        Self::new(folder, program, make_cluster(folder, plan)?)
+    }
+
+    fn new(folder: &Path, program: &Path, cluster: Cluster) -> Result<Self, SetupError> {
+        let Cluster { genesis, nodes, administrators, producers, client } = cluster;
+        let certificate = client.as_ref().map(|client| TlsSettings::in_directory(&folder.join(client)));
+        let channels = Channels::new(certificate.as_ref()).map_err(|refusal| SetupError {
+            what: "the client certificate cannot be used".into(),
+            refusal,
+        })?;
+        let node = |created: CreatedNode| LocalNode {
+            plan: created.node,
+            home: created.home,
+            starts: 0,
+            child: None,
+        };
+        let bridges = nodes
+            .iter()
+            .enumerate()
+            .map(|(index, created)| LocalBridge::new(folder, index, &created.node))
+            .collect();
+        Ok(Self {
+            folder: folder.to_owned(),
+            chain: genesis.chain(),
+            genesis,
+            nodes: nodes.into_iter().map(node).collect(),
+            bridges,
+            administrators,
+            producers,
+            channels,
+            tls: client,
+            embedded: None,
+            program: program.to_owned(),
+        })
+    }
+
+    /// Opens the cluster on loopback that was made from `plan`. If `broker` is given, the bridges use it.
+    pub fn open(
+        folder: &Path,
+        genesis: TrustedGenesis,
+        plan: ClusterPlan,
+        broker: Option<&EmbeddedBroker>,
+    ) -> Result<Self, SetupError> {
+        let administrators = (1..=plan.administrators.count)
+            .map(|number| folder.join(format!("administrators/admin-{number}.key")))
+            .collect();
+        let producers =
+            plan.producers.iter().map(|key| folder.join(format!("producers/{}.key", key.name))).collect();
+        let nodes = plan.nodes.into_iter().map(|node| CreatedNode { home: folder.join(&node.name), node });
+        let made = Cluster { genesis, nodes: nodes.collect(), administrators, producers, client: None };
+
+        let mut cluster = Self::new(folder, &current_exe()?, made)?;
+        if let Some(broker) = broker {
+            let topics = [inbound_topics(&cluster.genesis), outbound_topics(&cluster.genesis)].concat();
+            broker.create(&topics).map_err(|error| {
+                SetupError::new(
+                    Code::ConfigHome,
+                    "cannot create topics on the embedded broker",
+                    error.to_string(),
+                )
+            })?;
+            cluster.embedded = Some(broker.address());
+            for bridge in &mut cluster.bridges {
+                bridge.arguments.push("--embedded".to_owned());
+            }
+        }
+        Ok(cluster)
+    }
+
+    /// Returns the address of the embedded broker.
+    #[must_use]
+    pub fn broker(&self) -> Option<&str> {
+        self.embedded.as_deref()
+    }
+
+    /// Describes the first node that is not ready or has no certified block, for a sentence with "waiting for".
+    pub async fn unready(&self) -> Option<String> {
+        for (index, node) in self.nodes.iter().enumerate() {
+            let silent = format!("{} to answer; see {}", node.plan.name, node.log_file().display());
+            let Some(mut client) = self.client(index).await else { return Some(silent) };
+            let Ok((status, _)) = client.status().await else { return Some(silent) };
+            if status.state() != pb::NodeState::Ready || status.certified == 0 {
+                let reason = if status.reason.is_empty() { "no block is certified" } else { &status.reason };
+                return Some(format!("{}: {reason}", node.plan.name));
+            }
+        }
+        None
+    }
+
+    /// Describes a process that would make the start fail. The nodes of a killed parent need a moment to exit.
+    pub fn obstacle(&self) -> Option<String> {
+        for node in &self.nodes {
+            if File::open(node.log_file()).is_ok_and(|log_file| log_file.try_lock().is_err()) {
+                return Some(format!("{} of the last run to exit", node.plan.name));
+            }
+        }
+        let mut ports = self.nodes.iter().flat_map(|node| (node.plan.p2p.port()..).take(PORTS_USED.into()));
+        let used = ports.find(|port| !is_free(*port))?;
+        Some(format!("port {used}; stop the process that uses it"))
+    }
+
+    /// Starts a node unless it is running, and rewrites `endpoints.json`.
+    pub fn start(&mut self, index: usize) -> Result<(), SetupError> {
+        let Some(node) = self.nodes.get_mut(index) else { return Ok(()) };
+        if node.child.is_none() {
+            let started = node.spawn(&self.program).map_err(|error| SetupError::file(&node.home, &error))?;
+            node.child = Some(started);
+            node.starts += 1;
+        }
+        self.endpoints().write(&self.folder).map_err(|error| SetupError::file(&self.folder, &error))
+    }
+
+    /// Starts every node that is not running.
+    pub fn start_all(&mut self) -> Result<(), SetupError> {
+        (0..self.nodes.len()).try_for_each(|index| self.start(index))
+    }
+
+    /// Starts a bridge unless it is running. The bridge knows all nodes that the cluster has at this moment.
+    pub fn start_bridge(&mut self, index: usize) -> Result<(), SetupError> {
+        let endpoints = Endpoints { producer: None, ..self.endpoints() };
+        let Some(bridge) = self.bridges.get_mut(index) else { return Ok(()) };
+        bridge.start(&self.program, &endpoints).map_err(|error| SetupError::file(&bridge.home, &error))
+    }
+
+    /// Starts every bridge that is not running. Bridges that start together need only one rebalance.
+    pub fn start_bridges(&mut self) -> Result<(), SetupError> {
+        (0..self.bridges.len()).try_for_each(|index| self.start_bridge(index))
+    }
+
+    /// Kills a node with SIGKILL and waits for the process to exit.
+    pub fn kill(&mut self, index: usize) -> io::Result<()> {
+        let Some(mut child) = self.nodes.get_mut(index).and_then(|node| node.child.take()) else {
+            return Ok(());
+        };
+        child.kill()?;
+        child.wait().map(drop)
+    }
+
+    /// Kills all nodes at once and waits for the processes to exit.
+    pub fn kill_all(&mut self) -> io::Result<()> {
+        for child in self.nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
+            child.kill()?;
+        }
+        (0..self.nodes.len()).try_for_each(|index| self.kill(index))
+    }
+
+    /// Adds an existing home of this chain to the cluster, and returns the node's index.
+    pub fn join(&mut self, plan: NodePlan, home: PathBuf) -> usize {
+        self.bridges.push(LocalBridge::new(&self.folder, self.nodes.len(), &plan));
+        self.nodes.push(LocalNode { plan, home, starts: 0, child: None });
+        self.nodes.len() - 1
+    }
+
+    /// Reaps one node that has exited by itself, and returns its index and exit status.
+    pub fn take_exited(&mut self) -> Option<(usize, ExitStatus)> {
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            let status = node.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+            if let Some(status) = status {
+                node.child = None;
+                return Some((index, status));
+            }
+        }
+        None
+    }
+
+    /// Returns the addresses of the nodes and the broker.
+    #[must_use]
+    pub fn endpoints(&self) -> Endpoints {
+        let nodes = self.nodes.iter().map(LocalNode::endpoint).collect();
+        let brokers = self.broker().map(str::to_owned).into_iter().collect();
+        let producer = first_producer(&self.genesis, &self.producers);
+        Endpoints { genesis: self.chain, nodes, brokers, tls: self.tls.clone(), producer }
+    }
+
+    /// Returns the settings with which a command reaches the nodes.
+    #[must_use]
+    pub fn to_cluster(&self) -> cybermesh_client::Cluster {
+        let Endpoints { nodes, brokers, .. } = self.endpoints();
+        let (folder, channels) = (self.folder.clone(), self.channels.clone());
+        cybermesh_client::Cluster { chain: self.chain, folder, nodes, brokers, channels }
+    }
+
+    /// Connects to a node. The function returns `None` if the connection fails.
+    pub async fn client(&self, index: usize) -> Option<Client> {
+        let endpoint = self.nodes.get(index)?.endpoint();
+        Client::connect(&self.channels, &endpoint, self.chain).await.ok()
+    }
+}
+
+impl LocalNode {
+    /// Returns the process id of a running node.
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        self.child.as_ref().map(Child::id)
+    }
+
+    /// Returns the path of the log file, which covers all starts of the node.
+    #[must_use]
+    pub fn log_file(&self) -> PathBuf {
+        self.home.join(LOG_FILE)
+    }
+
+    fn endpoint(&self) -> Endpoint {
+        Endpoint {
+            name: self.plan.name.clone(),
+            grpc: self.plan.grpc.to_string(),
+            http: Some(self.plan.http.to_string()),
+            admin: Some(self.plan.admin.to_string()),
+            p2p: Some(self.plan.p2p.to_string()),
+            pid: self.pid(),
+        }
+    }
+
+    fn spawn(&self, program: &Path) -> io::Result<Child> {
+        let log_file: File = OpenOptions::new().create(true).append(true).open(self.log_file())?;
+        // The node inherits this lock, which therefore shows a later parent that the node still runs.
+        log_file.lock_shared()?;
+        // The pipe on standard input closes when this process exits for any reason, and the node then exits
+        // too.
+        Command::new(program)
+            .args(["start", "--with-parent", "--home"])
+            .arg(&self.home)
+            .stdin(Stdio::piped())
+            .stdout(log_file.try_clone()?)
+            .stderr(log_file)
+            .spawn()
+    }
+}
+
+impl Drop for LocalCluster {
+    fn drop(&mut self) {
+        for index in 0..self.nodes.len() {
+            // An error means that the process has already exited.
+            drop(self.kill(index));
+        }
+    }
+}
+
+/// Returns the producer of a new cluster's first key file.
+pub fn first_producer(genesis: &TrustedGenesis, files: &[PathBuf]) -> Option<OwnProducer> {
+    let name = files.first()?.file_stem()?;
+    let registered = genesis.genesis().registry.iter().find(|key| name == key.subject.as_str())?;
+    Some(OwnProducer {
+        tenant: registered.tenant.to_string(),
+        key: format!("producers/{}.key", registered.subject).into(),
+    })
+}
+
+/// Creates a temporary folder that other users cannot enter, whatever the umask is.
+pub fn private_tempdir() -> io::Result<tempfile::TempDir> {
+    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()
+}
+
+/// Returns the path of the running binary.
+pub fn current_exe() -> Result<PathBuf, SetupError> {
+    std::env::current_exe().map_err(|error| {
+        SetupError::new(Code::ConfigHome, "cannot find the path of the running binary", error.to_string())
+    })
+}
+
+/// Returns the plan of `cybermesh dev`, with an operator, a sensor and four detectors of two tenants.
+/// `demand` sets the required signatures.
+pub fn dev_plan(nodes: u16, first_port: u16, demand: Demand) -> ClusterPlan {
+    let mut plan = ClusterPlan::local(nodes, first_port);
+    plan.settings.push(("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string()));
+    let detector = |name: &str, tenant: &str| ProducerPlan { demand, ..ProducerPlan::detector(name, tenant) };
+    let producers = vec![
+        detector(DETECTOR, "acme").in_groups(&["anomalies"]),
+        detector("edge-1", "acme").in_groups(&["sshd"]),
+        detector("edge-2", "acme").in_groups(&["zeek"]),
+        detector("mail-1", "globex"),
+        detector(SENSOR, "acme").in_groups(&crate::presets::SENSOR_GROUPS),
+    ];
+    ClusterPlan { producers, operator_tenant: Some("acme".to_owned()), ..plan }
+}
+
+/// Returns the first port of a free loopback range for `nodes` nodes, at or above `preferred`. Another
+/// process may bind a port first; the node then fails to start and names the port.
+pub fn free_ports(preferred: u16, nodes: u16) -> Option<u16> {
+    let count = nodes.checked_mul(PORTS_PER_NODE)?;
+    let tries = (0..20_u16).filter_map(|number| preferred.checked_add(number.checked_mul(PORT_STEP)?));
+    tries.filter(|first| first.checked_add(count).is_some()).find(|first| {
+        (0..count).filter(|offset| offset % PORTS_PER_NODE < PORTS_USED).all(|offset| is_free(first + offset))
+    })
+}
+
+fn is_free(port: u16) -> bool {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+}

@@ -1,0 +1,207 @@
+//! The demo: from Suricata's alert to a dropped packet on a real local cluster, then a killed leader and a receipt.
+//!
+//! The demo runs each command that it prints, so the user can repeat the commands. It needs no root.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use cybermesh_client::Client;
+use cybermesh_proto::ItemId;
+use cybermesh_service::time::{now_ms, utc_from_ms};
+use cybermesh_service::{Failure, files};
+use tokio::process::{Child, Command};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::cluster::{AGENT_HOME, LocalCluster, SENSOR_KEY, current_exe};
+use crate::demo_host::{Host, SERVER};
+
+// The addresses come from a range that is reserved for documentation.
+const ATTACKER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 66);
+const NEIGHBOUR: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 67);
+const SECOND_ATTACKER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 99);
+const LOG: &str = "eve.json";
+const LIST: &str = "denied.txt";
+/// Each wait has 90 s. A longer wait indicates a fault.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// The demo checks a condition every 100 ms.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// An attacker tries again after 2 s.
+const ATTACK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Runs the demo on a cluster that has the presets' policies and an agent's home. The last step verifies a receipt.
+pub async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
+    let program = current_exe()?;
+    let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.plan.grpc).collect();
+    let mut host = Host::start(&program, &nodes).await.ok();
+
+    println!("\n1 ▸ A gateway follows Suricata's log, and an agent guards the web server {SERVER}");
+    files::create(&cluster.folder.join(LOG), b"")?;
+    let gateway = format!("gateway --suricata {LOG} --home-network 192.168.0.0/16");
+    let _gateway = spawn(cluster, Command::new(&program), &gateway)?;
+    let _agent = if let Some(host) = &host {
+        println!(
+            "  the server has a network namespace of its own, so the firewall of this machine stays as it is"
+        );
+        spawn(cluster, host.command(&program), "agent --nftables")?
+    } else {
+        println!(
+            "  this machine allows no network namespace or lacks `nft` or `ip`, so the agent writes a list"
+        );
+        println!("  Ubuntu allows one after `sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0`");
+        spawn(cluster, Command::new(&program), &format!("agent --file {LIST} --format plain"))?
+    };
+    if let Some(host) = &mut host {
+        visit(host, ATTACKER, true).await?;
+    }
+
+    println!("\n2 ▸ Suricata logs an attack, and the gateway signs the alert");
+    println!("  {}", alert(ATTACKER));
+    let event = attack(cluster, &mut client(cluster, 0).await?, ATTACKER).await?;
+
+    println!("\n3 ▸ The validators apply their policy, and agree on a rule");
+    run(cluster, "policy show suricata").await?;
+
+    println!("\n4 ▸ The agent enforces the rule, and signs that it does");
+    show_block(cluster, host.as_mut(), ATTACKER).await?;
+    run(cluster, &format!("rule explain {ATTACKER}")).await?;
+
+    println!("\n5 ▸ The leader is killed (SIGKILL), and the next attacker is blocked all the same");
+    let newest = client(cluster, 0).await?.block(0, 0, 0).await?.block;
+    let leader = newest.map_or(0, |block| block.header.proposer.as_usize());
+    let name = cluster.nodes.get(leader).map(|node| node.plan.name.clone()).unwrap_or_default();
+    let mut survivor = client(cluster, usize::from(leader == 0)).await?;
+    let killed = Instant::now();
+    cluster.kill(leader).map_err(|error| Failure::file(&cluster.folder, &error))?;
+    println!("  {name} is down, and Suricata logs an attack from {SECOND_ATTACKER}");
+    attack(cluster, &mut survivor, SECOND_ATTACKER).await?;
+    println!("  {} ms later the other validators have certified the rule", killed.elapsed().as_millis());
+    show_block(cluster, host.as_mut(), SECOND_ATTACKER).await?;
+    cluster.start(leader)?;
+    until("the restarted node", async || Ok(cluster.unready().await.is_none().then_some(()))).await?;
+    println!("  {name} has restarted and takes part again");
+
+    println!("\n6 ▸ The receipt of the first alert is verified offline, against the genesis hash alone");
+    run(cluster, &format!("receipt save {event} --out event.cmr")).await?;
+    run(cluster, &format!("verify receipt event.cmr --genesis {} --producer {SENSOR_KEY}.pub", cluster.chain))
+        .await
+}
+
+/// Returns the line that Suricata would log now.
+fn alert(attacker: Ipv4Addr) -> String {
+    let (time, server) = (utc_from_ms(now_ms()), SERVER.ip());
+    format!(
+        r#"{{"timestamp":"{time}","host":"fw-1","event_type":"alert","src_ip":"{attacker}","dest_ip":"{server}","proto":"TCP","app_proto":"http","alert":{{"signature":"ET EXPLOIT Log4j attempt","category":"Attempted Administrator Privilege Gain","severity":1}}}}"#
+    )
+}
+
+/// Logs attacks until a rule blocks the attacker, and returns the rule's event. The gateway begins at the end of the
+/// log, so it misses an attack that precedes its start.
+async fn attack(cluster: &LocalCluster, client: &mut Client, attacker: Ipv4Addr) -> Result<ItemId, Failure> {
+    let (log, subject) = (cluster.folder.join(LOG), attacker.to_string());
+    let mut last: Option<Instant> = None;
+    until("a rule", async || {
+        let rules =
+            client.read(|state| state.rules(None, &|rule| rule.subject.value.as_str() == subject)).await?;
+        let rule = rules.first();
+        if rule.is_none() && last.is_none_or(|last| last.elapsed() > ATTACK_INTERVAL) {
+            last = Some(Instant::now());
+            let line = alert(attacker) + "\n";
+            let written =
+                File::options().append(true).open(&log).and_then(|mut file| file.write_all(line.as_bytes()));
+            written.map_err(|error| Failure::file(&log, &error))?;
+        }
+        Ok(rule.and_then(|rule| rule.rests_on.first().copied()))
+    })
+    .await
+}
+
+/// Waits for the agent's acknowledgement, and then shows the connections or the agent's list.
+async fn show_block(
+    cluster: &LocalCluster,
+    host: Option<&mut Host>,
+    attacker: Ipv4Addr,
+) -> Result<(), Failure> {
+    output(cluster, &format!("rule coverage {attacker} --wait {}s", TIMEOUT.as_secs())).await?;
+    let Some(host) = host else {
+        let list = cluster.folder.join(LIST);
+        println!("  $ cat {LIST}");
+        print_indented(&std::fs::read_to_string(&list).map_err(|error| Failure::file(&list, &error))?);
+        return Ok(());
+    };
+    visit(host, attacker, false).await?;
+    visit(host, NEIGHBOUR, true).await
+}
+
+async fn visit(host: &mut Host, visitor: Ipv4Addr, is_welcome: bool) -> Result<(), Failure> {
+    let is_served =
+        host.serves(visitor).await.map_err(|error| failed(&format!("its host has ended: {error}")))?;
+    let result = if is_served { "connected" } else { "no connection, the kernel drops the packets" };
+    println!("  {visitor} → {SERVER}  {result}");
+    if is_served == is_welcome { Ok(()) } else { Err(failed("the firewall does not match the rules")) }
+}
+
+async fn client(cluster: &LocalCluster, index: usize) -> Result<Client, Failure> {
+    cluster.client(index).await.ok_or_else(|| failed("a node is unreachable"))
+}
+
+async fn until<T>(
+    what: &str,
+    mut look: impl AsyncFnMut() -> Result<Option<T>, Failure>,
+) -> Result<T, Failure> {
+    let (begin, mut ticker) = (Instant::now(), interval(POLL_INTERVAL));
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while begin.elapsed() < TIMEOUT {
+        ticker.tick().await;
+        if let Some(found) = look().await? {
+            return Ok(found);
+        }
+    }
+    Err(failed(&format!("it has waited {} s for {what}", TIMEOUT.as_secs())))
+}
+
+/// Returns the failure of a step of the demo.
+pub fn failed(why: &str) -> Failure {
+    Failure::unhealthy(
+        format!("the demo has failed: {why}"),
+        "run it with --dir, and read node.log in each home",
+    )
+}
+
+/// Gives `program` the words of `line`, and this cluster even if another `dev` runs.
+fn in_cluster(cluster: &LocalCluster, mut program: Command, line: &str) -> Command {
+    program.args(line.split(' ')).current_dir(&cluster.folder).env("CYBERMESH_HOME", ".");
+    for name in ["CYBERMESH_GENESIS", "CYBERMESH_NODE"] {
+        program.env_remove(name);
+    }
+    // An enrolled agent of this machine would otherwise take precedence.
+    program.env("CYBERMESH_AGENT_HOME", AGENT_HOME).kill_on_drop(true);
+    program
+}
+
+/// Starts a command that runs until the returned value is dropped.
+fn spawn(cluster: &LocalCluster, program: Command, line: &str) -> Result<Child, Failure> {
+    println!("  $ cybermesh {line} &");
+    let started = in_cluster(cluster, program, line).args(["--log", "error"]).spawn();
+    started.map_err(|error| failed(&format!("`{line}` cannot start: {error}")))
+}
+
+/// Runs a command, and returns its output.
+pub async fn output(cluster: &LocalCluster, line: &str) -> Result<String, Failure> {
+    let done = in_cluster(cluster, Command::new(current_exe()?), line).output().await;
+    let done = done.map_err(|error| failed(&format!("`{line}` cannot start: {error}")))?;
+    let text = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
+    if done.status.success() { Ok(text) } else { Err(failed(&format!("`{line}` printed\n{text}"))) }
+}
+
+/// Prints a command and its output.
+pub async fn run(cluster: &LocalCluster, line: &str) -> Result<(), Failure> {
+    println!("  $ cybermesh {line}");
+    print_indented(&output(cluster, line).await?);
+    Ok(())
+}
+
+fn print_indented(text: &str) {
+    text.lines().for_each(|line| println!("{}", format!("    {line}").trim_end()));
+}

@@ -1,0 +1,104 @@
+//! `cybermesh audit follow`: runs the auditor, once or in rounds.
+
+use std::io::IsTerminal as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use cybermesh_auditor::{Options, follow};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::{duration_ms, now_ms};
+use cybermesh_terminal::{Answer, Format};
+
+use crate::proof::verify::{read_memory, read_policy};
+use crate::shared::nodes::{NodeArgs, as_of};
+
+/// Even an idle chain decides blocks, so a newest decision that is an hour old means a frozen chain.
+const AGE_MS_MAX: u64 = 3_600_000;
+
+#[derive(Args)]
+pub(crate) struct Follow {
+    /// The auditor's folder. The first run creates it.
+    dir: PathBuf,
+    /// From now on, also keep the records. A height waits until all its records are there.
+    #[arg(long)]
+    records: bool,
+    /// Accept only the records that this client may read, such as one tenant's.
+    #[arg(long)]
+    part: bool,
+    /// End the origin of a new log key with /NUMBER, so that witnesses can begin anew after a lost key or a gap.
+    #[arg(long, value_name = "NUMBER")]
+    origin_suffix: Option<u16>,
+    /// Collect cosignatures from the witnesses in this file (C2SP tlog-policy).
+    #[arg(long, value_name = "POLICY")]
+    witnesses: Option<PathBuf>,
+    /// Stay, and pause this long between rounds, such as 1m.
+    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
+    every: Option<u64>,
+    /// Begin an empty folder at the newest height, because the first heights are pruned. It proves nothing older.
+    #[arg(long)]
+    late: bool,
+    /// Trust the epoch changes in this file of `verify receipt --memory`.
+    #[arg(long, value_name = "FILE")]
+    memory: Option<PathBuf>,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+pub(crate) fn run(arguments: &Follow, format: Format) -> Result<Answer, Failure> {
+    let Some(pause_ms) = arguments.every else { return round(arguments, true) };
+    let mut is_first = true;
+    loop {
+        round(arguments, is_first)?.print(format)?;
+        is_first = false;
+        #[allow(clippy::disallowed_methods, reason = "the user has chosen the pause")]
+        std::thread::sleep(Duration::from_millis(pause_ms));
+    }
+}
+
+fn round(arguments: &Follow, is_first: bool) -> Result<Answer, Failure> {
+    let cluster = arguments.nodes.find()?;
+    let options = Options {
+        records: arguments.records,
+        part: arguments.part,
+        origin_suffix: arguments.origin_suffix,
+        late: arguments.late,
+        witnesses: arguments.witnesses.as_deref().map(read_policy).transpose()?,
+        memory: arguments.memory.as_ref().map(|path| read_memory(path, cluster.chain)).transpose()?,
+    };
+    let mut report = block_on(follow(&arguments.dir, &cluster, &options, show_progress))?;
+    let top = report.top.as_ref();
+    let height = top.map_or(0, |top| top.height.get());
+    if top.is_some_and(|top| now_ms().abs_diff(top.time_us.get() / 1000) > AGE_MS_MAX) {
+        let what = "stalled: the newest decision is more than an hour away from this clock";
+        report.alarm.get_or_insert(Failure::unhealthy(what, "check the cluster, and this machine's clock"));
+    }
+
+    let answer = match &report.alarm {
+        None => Answer::new(format!("one history from height {} to {height}", report.first)),
+        Some(alarm) => Answer::new(alarm.to_string())
+            .optional("code", alarm.refusal_code())
+            .field("do", alarm.next_step())
+            .with_exit(alarm.exit),
+    };
+    Ok(answer
+        .json_field("height", height)
+        .optional("newest", top.map(as_of))
+        .optional("records", report.records.map(describe_records))
+        .optional("cosigned by", (!report.cosigned.is_empty()).then(|| report.cosigned.join(", ")))
+        .optional("origin", is_first.then_some(report.origin))
+        .optional("verifier key", is_first.then_some(report.verifier_key))
+        .table("problems", &["problem"], report.problems.into_iter().map(|problem| vec![problem]).collect()))
+}
+
+fn describe_records((kept, made): (u64, u64)) -> String {
+    let rest = if kept < made { ", the rest is beyond this client's tenant, clearance or types" } else { "" };
+    format!("{kept} of {made} new ones checked and kept{rest}; only `verify records` rereads older ones")
+}
+
+fn show_progress(height: u64, target: u64) {
+    if height < target && std::io::stderr().is_terminal() {
+        eprintln!("height {height} of {target}");
+    }
+}

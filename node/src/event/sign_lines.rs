@@ -1,0 +1,183 @@
+//! `cybermesh event sign` as a pipe: lines of JSON come in, and signed bundles go out as lines of CloudEvents.
+//!
+//! A number is on disk before its event leaves the process. Lines that arrive together share a signature, and no line
+//! waits for a later one.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read, Write as _};
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use cybermesh_answers::plural;
+use cybermesh_client::{BundleSize, DRAFT_BYTES_MAX, Draft, Endpoints, OwnStream, UnsignedEvent};
+use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_proto::event_type::{is_evidence, is_reserved};
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::limits::GENESIS_BYTES_MAX;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::reader::Reader;
+use cybermesh_server::home::GENESIS;
+use cybermesh_service::{Failure, files};
+use serde_json::{Map, Value, json};
+
+/// One read takes at most 128 KiB, which fills a bundle.
+const READ_BYTES: usize = 128 * 1024;
+
+/// A key, with the fields that all its events have.
+pub(crate) struct LineSigner<'a> {
+    keys: &'a KeySet,
+    key_file: &'a Path,
+    genesis: TrustedGenesis,
+    pub(crate) tenant: String,
+}
+
+impl<'a> LineSigner<'a> {
+    pub(crate) fn new(
+        keys: &'a KeySet,
+        key_file: &'a Path,
+        folder: &Path,
+        endpoints: Endpoints,
+    ) -> Result<Self, Failure> {
+        let file = folder.join(GENESIS);
+        let genesis = TrustedGenesis::read(&files::read(&file, GENESIS_BYTES_MAX)?, endpoints.genesis);
+        let genesis =
+            genesis.map_err(|refusal| Failure::refused(format!("{} is invalid", file.display()), refusal))?;
+        let founding = genesis.genesis().registry.iter().find(|key| key.key_list == *keys.key_list());
+        let own = endpoints
+            .producer
+            .filter(|own| folder.join(&own.key).canonicalize().ok() == key_file.canonicalize().ok());
+        let tenant = founding.map(|key| key.tenant.to_string()).or(own.map(|own| own.tenant));
+        let remedy = r#"add "producer": {"tenant": …, "key": …} to endpoints.json, or sign with --out"#;
+        let tenant = tenant.ok_or_else(|| Failure::usage("the key's tenant is unknown", remedy))?;
+        Ok(Self { keys, key_file, genesis, tenant })
+    }
+
+    /// Signs all good lines, and names each bad one. `reader` gives the present keys for encryption.
+    pub(crate) fn run(
+        &self,
+        input: &Path,
+        reader: impl Fn() -> Result<Option<Reader>, Failure>,
+    ) -> Result<(), Failure> {
+        let unread = |error| Failure::file(input, &error);
+        let uncounted = |error| Failure::file(&self.key_file.with_added_extension("stream"), &error);
+        let source: Box<dyn Read> = if input == Path::new("-") {
+            Box::new(io::stdin())
+        } else {
+            Box::new(File::open(input).map_err(unread)?)
+        };
+        let mut source = BufReader::with_capacity(READ_BYTES, source);
+        let (mut numbers, mut bad) = (1_u64.., 0_u64);
+        while let lines @ [_, ..] = arrived_lines(&mut source).map_err(unread)?.as_slice() {
+            let reader = reader()?;
+            let mut own = OwnStream::lock(self.key_file).map_err(uncounted)?;
+            let mut events = Vec::new();
+            for (line, number) in
+                lines.iter().zip(&mut numbers).filter(|(line, _)| !line.trim_ascii().is_empty())
+            {
+                match self.event(line, &own, reader.as_ref()) {
+                    Ok(event) => {
+                        events.push(event);
+                        own.next_seq += 1;
+                    }
+                    Err(why) => {
+                        eprintln!("line {number}: {}", why.replace(char::is_control, "?"));
+                        bad += 1;
+                    }
+                }
+            }
+            own.save().map_err(uncounted)?;
+            self.write(&events)?;
+        }
+        if bad == 0 {
+            return Ok(());
+        }
+        let remedy = "send only these lines again, each with one JSON object, as `jq -c` writes them";
+        Err(Failure::usage(format!("{} could not be signed", plural(bad, "line")), remedy))
+    }
+
+    fn event(&self, line: &[u8], own: &OwnStream, reader: Option<&Reader>) -> Result<UnsignedEvent, String> {
+        if line.len() > DRAFT_BYTES_MAX {
+            return Err(format!("the line has more than {DRAFT_BYTES_MAX} bytes"));
+        }
+        let mut fields: Map<String, Value> = serde_json::from_slice(line.trim_ascii_end())
+            .map_err(|error| format!("invalid JSON: {error}").replace("line 1 ", ""))?;
+        for (name, value) in [("stream", own.stream.into()), ("seq", own.next_seq)] {
+            if fields.insert(name.into(), value.into()).is_some() {
+                return Err(format!("the command sets `{name}` itself, except with --out"));
+            }
+        }
+        let genesis = self.genesis.genesis();
+        for (name, known) in [("network", genesis.network.as_str()), ("tenant", &self.tenant)] {
+            if *fields.entry(name).or_insert(known.into()) != known {
+                return Err(format!("the key signs only for the {name} {known}"));
+            }
+        }
+
+        let kid = self.keys.key_list().kid();
+        let event = Draft::from_value(fields.into())
+            .and_then(|draft| draft.complete(kid, reader))
+            .map_err(|failure| failure.to_string())?;
+        let unsigned = UnsignedEvent::new(event.clone(), kid, own.stream, own.next_seq)
+            .map_err(|refusal| format!("{} is invalid; see docs/reference/event-files.md", refusal.note))?;
+        if ["ipv4", "ipv6"].contains(&event.entity_kind.as_str()) {
+            return Err("entity_kind: an address has the kind ip".into());
+        }
+        if event.created_at_ms <= u32::MAX.into() {
+            return Err("created_at_ms: write milliseconds, not seconds".into());
+        }
+        if cybermesh_answers::parse_subject(&event.entity_value, &event.entity_kind).is_err() {
+            return Err(format!("entity_value: {} is not a valid {}", event.entity_value, event.entity_kind));
+        }
+        if unsigned.bytes.len() > genesis.limits.event_bytes as usize {
+            return Err(format!("the event has more than {} bytes", genesis.limits.event_bytes));
+        }
+        warn_without_confidence([&event]);
+        Ok(unsigned)
+    }
+
+    /// A node refuses a bundle whole, so a type that the key may lack stays apart from the others.
+    fn write(&self, events: &[UnsignedEvent]) -> Result<(), Failure> {
+        let source = format!("urn:cybermesh:key:{}", self.keys.key_list().kid());
+        for events in events.chunk_by(|one, next| one.event_type == next.event_type) {
+            for (bundle, _) in BundleSize::MAX.sign(self.keys, events.to_vec())? {
+                let line = json!({
+                    "specversion": "1.0",
+                    "id": sha256(&[&bundle]).to_string(),
+                    "source": source,
+                    "type": "cybermesh.event.v1.Bundle",
+                    "datacontenttype": "application/protobuf",
+                    "data_base64": BASE64_STANDARD.encode(bundle),
+                });
+                writeln!(io::stdout(), "{line}")
+                    .map_err(|error| Failure::file("standard output".as_ref(), &error))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits for one line, and adds the whole lines that have arrived with it. A line above the limit is cut just beyond it.
+fn arrived_lines(source: &mut BufReader<impl Read>) -> io::Result<Vec<Vec<u8>>> {
+    let mut lines = Vec::new();
+    while lines.is_empty() || source.buffer().contains(&b'\n') {
+        let mut line = Vec::new();
+        if source.by_ref().take(DRAFT_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
+            break;
+        }
+        if line.len() > DRAFT_BYTES_MAX && !line.ends_with(b"\n") {
+            source.skip_until(b'\n')?;
+        }
+        lines.push(line);
+    }
+    Ok(lines)
+}
+
+pub(crate) fn warn_without_confidence<'a>(events: impl IntoIterator<Item = &'a Event>) {
+    let is_finding = |event: &Event| !is_reserved(&event.r#type) && !is_evidence(&event.r#type);
+    if events.into_iter().any(|event| is_finding(event) && event.confidence_bp == 0) {
+        eprintln!(
+            "warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)"
+        );
+    }
+}

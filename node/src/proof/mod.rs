@@ -1,0 +1,4 @@
+//! `cybermesh proof`: saves, verifies and shows proofs.
+
+pub(crate) mod state;
+pub(crate) mod verify;

@@ -1,0 +1,19 @@
+//! The options and texts that several groups of commands share. This folder imports no group.
+
+pub(crate) mod agent_rows;
+pub(crate) mod filter;
+pub(crate) mod first_changes;
+pub(crate) mod grant;
+pub(crate) mod motion;
+pub(crate) mod node_home;
+pub(crate) mod nodes;
+pub(crate) mod operator_session;
+pub(crate) mod outcome;
+pub(crate) mod passphrase;
+pub(crate) mod pending;
+pub(crate) mod person;
+pub(crate) mod policies;
+pub(crate) mod policy_file;
+pub(crate) mod rights;
+pub(crate) mod rows;
+pub(crate) mod rule_rows;

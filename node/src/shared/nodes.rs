@@ -1,0 +1,324 @@
+//! Finds the nodes and Kafka brokers of a cluster, from options or from `endpoints.json`.
+//!
+//! Commands trust only the genesis hash, never a node.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use cybermesh_answers::{ms, optional, pb};
+use cybermesh_client::{Channels, Cluster, Endpoint, Endpoints};
+use cybermesh_kafka::Connection;
+use cybermesh_local::pointer;
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{ChainId, Digest};
+use cybermesh_server::home::{CLIENT_TOKEN, GENESIS, make_folder};
+use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
+use cybermesh_service::tls::TlsSettings;
+use cybermesh_service::{Failure, files};
+use cybermesh_terminal::Answer;
+use cybermesh_terminal::answer::note_dev;
+
+/// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME, in the working
+/// directory, or of the running `cybermesh dev`.
+#[derive(Args, Clone)]
+pub(crate) struct NodeArgs {
+    /// Query only this node, given by name or as host:port of gRPC, or of HTTP for `console`.
+    #[arg(long, env = "CYBERMESH_NODE")]
+    node: Option<String>,
+    /// The trusted genesis hash (64 hex digits). The default comes from endpoints.json.
+    #[arg(long, env = "CYBERMESH_GENESIS")]
+    genesis: Option<String>,
+    /// Client certificate (PEM) for nodes on other machines. The default comes from endpoints.json.
+    #[arg(long, env = "CYBERMESH_TLS_CERTIFICATE", requires_all = ["tls_key", "tls_authority"])]
+    tls_certificate: Option<PathBuf>,
+    /// Private key of the client certificate.
+    #[arg(long, env = "CYBERMESH_TLS_KEY")]
+    tls_key: Option<PathBuf>,
+    /// CA certificate that signed the certificates of the nodes. Without a client certificate, the client needs
+    /// a token.
+    #[arg(long, env = "CYBERMESH_TLS_AUTHORITY")]
+    tls_authority: Option<PathBuf>,
+    /// File with an API key or a JWT. Without this option, the token is the value of CYBERMESH_TOKEN, or
+    /// else the content of client.token beside endpoints.json.
+    #[arg(long, env = "CYBERMESH_TOKEN_FILE", value_name = "FILE")]
+    token_file: Option<PathBuf>,
+}
+
+/// A token may have 16 KiB, enough for a JWT with hundreds of groups.
+const TOKEN_BYTES_MAX: usize = 16 * 1024;
+
+/// Reads the token in a file, without the surrounding white space.
+pub(crate) fn read_token(file: &Path) -> Result<String, Failure> {
+    Ok(String::from_utf8_lossy(&files::read(file, TOKEN_BYTES_MAX)?).trim().to_owned())
+}
+
+impl NodeArgs {
+    pub(crate) fn find(&self) -> Result<Cluster, Failure> {
+        let (folder, known) = self.endpoints()?;
+        let genesis = match &self.genesis {
+            Some(text) => Some(parse_genesis(text)?),
+            None => known.as_ref().map(|known| known.genesis),
+        };
+        let chain = genesis.ok_or_else(|| {
+            Failure::usage(
+                "no trusted genesis hash is configured",
+                "start `cybermesh dev`, set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node",
+            )
+        })?;
+        // A command for another chain must not send this cluster's token.
+        let is_listed_chain = known.as_ref().is_some_and(|known| known.genesis == chain);
+        let token = self.token(is_listed_chain.then(|| folder.join(CLIENT_TOKEN)))?;
+        let (known, brokers, tls) =
+            known.map(|known| (known.nodes, known.brokers, known.tls)).unwrap_or_default();
+        let listed_tls = tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)));
+        let nodes = match &self.node {
+            Some(wanted) => {
+                vec![
+                    known
+                        .into_iter()
+                        .find(|node| node.name == *wanted)
+                        .unwrap_or_else(|| endpoint_at(wanted)),
+                ]
+            }
+            None => known,
+        };
+        if nodes.is_empty() {
+            return Err(Failure::usage(
+                "no node is configured",
+                "set CYBERMESH_HOME to the folder of endpoints.json, or give --node",
+            ));
+        }
+        Ok(Cluster { chain, folder, nodes, brokers, channels: self.channels(listed_tls, token)? })
+    }
+
+    /// Returns all nodes of `cluster` that endpoints.json lists, whatever `--node` selects, and the file of their CA.
+    pub(crate) fn listed(&self, cluster: &Cluster) -> Result<(Vec<Endpoint>, Option<PathBuf>), Failure> {
+        let (folder, known) = self.endpoints()?;
+        let known = known.filter(|known| known.genesis == cluster.chain);
+        let (nodes, tls) = known.map(|known| (known.nodes, known.tls)).unwrap_or_default();
+        let listed = tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)).authority);
+        Ok((nodes, self.tls_authority.clone().or(listed)))
+    }
+
+    /// Returns the folder of the cluster, and its endpoints.
+    pub(crate) fn endpoints(&self) -> Result<(PathBuf, Option<Endpoints>), Failure> {
+        let home = std::env::var_os("CYBERMESH_HOME").map(PathBuf::from);
+        let mut folders = home.iter().cloned().chain([PathBuf::from(".")]);
+        if let Some(folder) = folders.find(|folder| folder.join(Endpoints::FILE).exists()) {
+            let is_trusted = |name| pointer::has_trusted_owner(&folder.join(name));
+            if home.as_ref() != Some(&folder) && ![".", Endpoints::FILE].into_iter().all(is_trusted) {
+                return Err(Failure::usage(
+                    "the working directory or its endpoints.json belongs to another user",
+                    "change to another folder, or set CYBERMESH_HOME=. if you trust that user",
+                ));
+            }
+            return read_endpoints(&folder).map(|endpoints| (folder, Some(endpoints)));
+        }
+        // Neither a mistyped CYBERMESH_HOME nor the hash of another chain may lead to the cluster of `dev`.
+        if home.is_none()
+            && let Some(folder) = pointer::follow()
+        {
+            let endpoints = read_endpoints(&folder)?;
+            if self
+                .genesis
+                .as_deref()
+                .map(parse_genesis)
+                .transpose()?
+                .is_none_or(|chain| chain == endpoints.genesis)
+            {
+                note_dev(&folder);
+                return Ok((folder, Some(endpoints)));
+            }
+        }
+        Ok((PathBuf::from("."), None))
+    }
+
+    /// Returns whether the user selected one node with `--node`.
+    pub(crate) const fn is_single(&self) -> bool {
+        self.node.is_some()
+    }
+
+    /// Builds the channels from the options, or else from the TLS files that endpoints.json names.
+    fn channels(&self, listed: Option<TlsSettings>, token: Option<String>) -> Result<Channels, Failure> {
+        let channels = match (self.tls(), &self.tls_authority, listed) {
+            (Some(tls), ..) => Channels::new(Some(&tls)),
+            (None, Some(authority), _) => Channels::trusting(authority),
+            (None, None, Some(tls)) if token.is_some() && !tls.certificate.exists() => {
+                Channels::trusting(&tls.authority)
+            }
+            (None, None, listed) => Channels::new(listed.as_ref()),
+        };
+        let channels =
+            channels.map_err(|refusal| Failure::refused("the TLS files cannot be used", refusal))?;
+        let Some(token) = token else { return Ok(channels) };
+        channels.with_token(&token).map_err(|refusal| {
+            let what = format!("invalid token: {}", refusal.note);
+            Failure::usage(what, "put only the token into --token-file or CYBERMESH_TOKEN")
+        })
+    }
+
+    /// No option takes the token itself, because other users of the machine can read a command line.
+    fn token(&self, of_cluster: Option<PathBuf>) -> Result<Option<String>, Failure> {
+        if let Some(file) = &self.token_file {
+            return read_token(file).map(Some);
+        }
+        if let Some(token) = std::env::var_os("CYBERMESH_TOKEN") {
+            return Ok(Some(token.to_string_lossy().trim().to_owned()));
+        }
+        match of_cluster {
+            // A token would replace the principal of a certificate that the user has named.
+            Some(file) if self.tls_certificate.is_none() && file.exists() => read_token(&file).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    fn tls(&self) -> Option<TlsSettings> {
+        let files = self.tls_certificate.clone().zip(self.tls_key.clone()).zip(self.tls_authority.clone());
+        files.map(|((certificate, key), authority)| TlsSettings { certificate, key, authority })
+    }
+}
+
+/// Describes the height of a proof, with its age.
+pub(crate) fn as_of(decision: &Decision) -> String {
+    height_and_age(decision.height.get(), decision.time_us.get() / 1000)
+}
+
+fn height_and_age(height: u64, made_ms: u64) -> String {
+    format!(
+        "height {height}, {} ({} ago)",
+        utc_from_ms(made_ms),
+        format_duration(now_ms().saturating_sub(made_ms))
+    )
+}
+
+/// Adds the proven height of an answer, and the lists that the node has refused without proof.
+pub(crate) fn with_height(answer: Answer, as_of: Option<&pb::AsOf>) -> Answer {
+    let Some(pb::AsOf { height, time, withheld, .. }) = as_of else { return answer };
+    answer
+        .field("proven", height_and_age(*height, ms(*time)))
+        .optional("not readable", optional(&withheld.join(", ")))
+}
+
+/// Adds the proven height of a list, and the scopes for which no row is missing from it.
+pub(crate) fn with_proof(answer: Answer, as_of: Option<&pb::AsOf>, scope: Option<&str>) -> Answer {
+    let complete = as_of.map(|as_of| match (scope, as_of.tenants.as_slice()) {
+        (Some(path), _) if path.contains('/') => format!("scope {path}"),
+        _ if as_of.all_tenants => "every tenant".into(),
+        (_, []) => "the scope *".into(),
+        (_, [tenant]) => format!("tenant {tenant}"),
+        (_, tenants) => format!("tenants {}", tenants.join(", ")),
+    });
+    with_height(answer, as_of).optional("complete for", complete)
+}
+
+/// Reads `endpoints.json` in a folder.
+pub(crate) fn read_endpoints(folder: &Path) -> Result<Endpoints, Failure> {
+    let file = folder.join(Endpoints::FILE);
+    let endpoints = Endpoints::from_json(&files::read(&file, Endpoints::BYTES_MAX)?);
+    endpoints.map_err(|refusal| Failure::refused(format!("{} is invalid", file.display()), refusal))
+}
+
+/// Writes the public part of a client's folder.
+pub(crate) fn write_client_folder(
+    folder: &Path,
+    endpoints: &Endpoints,
+    genesis: &TrustedGenesis,
+) -> Result<(), Failure> {
+    files::create(&folder.join(GENESIS), &encode_canonical(genesis.genesis()))?;
+    endpoints.write(folder).map_err(|error| Failure::file(folder, &error))
+}
+
+/// Copies a file into a client's folder.
+pub(crate) fn copy_file(from: &Path, to: &Path) -> Result<(), Failure> {
+    to.parent().map(make_folder).transpose()?;
+    std::fs::copy(from, to).map(drop).map_err(|error| Failure::file(from, &error))
+}
+
+fn endpoint_at(address: &str) -> Endpoint {
+    let name = address.to_owned();
+    let grpc = address.to_owned();
+    Endpoint { name, grpc, http: None, admin: None, p2p: None, pid: None }
+}
+
+/// Maximum size of the Kafka settings file, which may contain inline keys.
+const SETTINGS_BYTES_MAX: usize = 64 * 1024;
+
+/// Options that select Kafka brokers. The default brokers come from endpoints.json.
+#[derive(Args)]
+pub(crate) struct BrokerArgs {
+    /// Address of a Kafka broker (repeatable).
+    #[arg(long, value_name = "HOST:PORT")]
+    broker: Vec<String>,
+    /// File with librdkafka settings, such as TLS and SASL, with one `name=value` on each line.
+    #[arg(long, env = "CYBERMESH_KAFKA_SETTINGS", value_name = "FILE")]
+    kafka_settings: Option<PathBuf>,
+}
+
+impl BrokerArgs {
+    /// Builds the Kafka connection settings.
+    pub(crate) fn find(&self, cluster: &Cluster) -> Result<Connection, Failure> {
+        let brokers = if self.broker.is_empty() { &cluster.brokers } else { &self.broker };
+        if brokers.is_empty() {
+            return Err(Failure::usage(
+                "no Kafka broker is configured",
+                "pass --broker, or set CYBERMESH_HOME to a cluster whose endpoints.json lists brokers",
+            ));
+        }
+        let text = match &self.kafka_settings {
+            Some(file) => String::from_utf8_lossy(&files::read(file, SETTINGS_BYTES_MAX)?).into_owned(),
+            None => String::new(),
+        };
+        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let setting = |line: &str| {
+            let pair =
+                line.split_once('=').map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()));
+            // The error does not quote the line, which may contain a secret.
+            pair.ok_or_else(|| {
+                Failure::usage("the file of --kafka-settings has an invalid line", "write name=value")
+            })
+        };
+        let more = lines.map(setting).collect::<Result<_, _>>()?;
+        Ok(Connection { bootstrap: brokers.join(","), properties: more, embedded: false })
+    }
+
+    /// Returns whether the command line names a broker.
+    pub(crate) const fn are_named(&self) -> bool {
+        !self.broker.is_empty()
+    }
+
+    /// Returns whether any broker is configured.
+    pub(crate) fn are_known(&self, cluster: &Cluster) -> bool {
+        self.are_named() || !cluster.brokers.is_empty()
+    }
+}
+
+/// The option `--genesis` of the commands that ask no node.
+#[derive(Args)]
+pub(crate) struct GenesisArg {
+    /// The genesis hash you trust: 64 hex digits. The default comes from endpoints.json in CYBERMESH_HOME.
+    #[arg(long, env = "CYBERMESH_GENESIS")]
+    genesis: Option<String>,
+}
+
+impl GenesisArg {
+    /// The working directory does not count, because its files may come from the party whose proof is in doubt.
+    pub(crate) fn trusted(&self) -> Result<ChainId, Failure> {
+        match (&self.genesis, std::env::var_os("CYBERMESH_HOME").filter(|home| !home.is_empty())) {
+            (Some(hash), _) => parse_genesis(hash),
+            (None, Some(home)) => Ok(read_endpoints(home.as_ref())?.genesis),
+            (None, None) => Err(Failure::usage(
+                "no trusted genesis hash is configured",
+                "pass --genesis, or set CYBERMESH_HOME",
+            )),
+        }
+    }
+}
+
+/// Parses the value of `--genesis`.
+pub(crate) fn parse_genesis(hash: &str) -> Result<ChainId, Failure> {
+    let malformed =
+        || Failure::usage("the genesis hash is not 64 hex digits", "copy it from a source you trust");
+    Ok(ChainId(Digest::from_hex(hash).ok_or_else(malformed)?))
+}

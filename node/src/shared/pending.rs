@@ -1,0 +1,63 @@
+//! Formats pending rules, which bind no agent until an operator approves them.
+
+use cybermesh_answers::json::names::ruleaction;
+use cybermesh_answers::{ms, pb};
+use cybermesh_service::time::format_duration;
+use cybermesh_terminal::Answer;
+use cybermesh_terminal::answer::shown;
+
+use super::rule_rows::{creator, describe_rule};
+
+pub(crate) fn rule(pending: &pb::PendingRule) -> pb::Rule {
+    pending.rule.clone().unwrap_or_default()
+}
+
+/// Returns the first 16 hex digits of the id, too many for a forged rule to match.
+pub(crate) fn short_id(pending: &pb::PendingRule) -> String {
+    format!("{:.16}", pending.id)
+}
+
+/// Describes the effect of an approval.
+pub(crate) fn effect(pending: &pb::PendingRule) -> String {
+    let rule = rule(pending);
+    if pending.lifts {
+        return format!("lift {}", describe_rule(&rule));
+    }
+    let lifetime = format_duration(ms(rule.expires_at).saturating_sub(ms(rule.made_at)));
+    format!("{}, lasting {lifetime}", describe_rule(&rule))
+}
+
+/// Returns the word for what an approval does.
+pub(crate) fn action(pending: &pb::PendingRule) -> &'static str {
+    if pending.lifts { "lift" } else { ruleaction::of(rule(pending).action) }
+}
+
+/// Returns the command that approves exactly this rule.
+pub(crate) fn approve_command(pending: &pb::PendingRule) -> String {
+    let pb::Rule { kind, value, scope, .. } = rule(pending);
+    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let target = match kind.as_str() {
+        "ip" | "cidr" => value,
+        _ => format!("--kind {} -- {}", quoted(&kind), quoted(&value)),
+    };
+    format!("cybermesh rule approve --id {} --scope {} {target}", short_id(pending), quoted(&scope))
+}
+
+pub(crate) fn with_table(answer: Answer, all: &[pb::PendingRule]) -> Answer {
+    answer.entries(
+        "pending rules",
+        &["id", "pending rule", "because", "proposed by", "open until", "reason"],
+        all,
+        |pending| {
+            let rule = rule(pending);
+            vec![
+                short_id(pending),
+                effect(pending),
+                pending.held.clone(),
+                creator(&rule),
+                shown(pending.expires_at),
+                rule.reason,
+            ]
+        },
+    )
+}

@@ -1,0 +1,82 @@
+//! A verifying gRPC client that trusts no node.
+//!
+//! **Guarantees**: [`Client`] returns decided data only after verifying it against the genesis hash. The
+//! documentation of each method names the parts that cannot be proven, such as a node's status or the
+//! completeness of a range of keys.
+//!
+//! **Refusals**: the client refuses replies without a proof, from another chain or a past epoch, or to
+//! another request ([`ClientError::InvalidReply`]). A reply in an unknown format is as invalid as a false one.
+//!
+//! **Limits**: one node cannot prove that no newer decision exists, so every result includes its height and
+//! time.
+//!
+//! | to | use |
+//! |---|---|
+//! | ask one node, or the first node that answers | [`Client`], [`Cluster`] |
+//! | follow all decided records, across failing nodes | [`HeightSource`] |
+//! | get a verified answer of the service `Query` | [`Client::ask`], [`Client::event`], [`Client::height`] |
+//! | read other rows and complete lists at one height | [`Client::read`] |
+//! | read the keys for which payloads are encrypted | [`Client::reader`], [`Client::readers`] |
+//! | follow the rows of an agent | [`Client::agent_events`] |
+//! | get signed bundles decided, with proof | [`Nodes`] |
+//! | send one signed item | [`send()`] |
+//! | execute a rejected event again | [`redrive`] |
+//! | number, bundle and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`], [`Pipeline`] |
+
+mod agent;
+mod audit;
+mod backoff;
+mod bundling;
+mod channel;
+mod cluster;
+pub mod connect;
+mod counter;
+mod deny_clauses;
+mod draft;
+mod endpoints;
+mod error;
+mod heights;
+mod key_signer;
+mod nodes;
+mod numbering;
+mod own_stream;
+mod pipeline;
+
+mod pruning;
+mod race;
+mod readers;
+pub mod redrive;
+mod rpc;
+pub mod schedule;
+pub mod send;
+mod source;
+mod state;
+mod stored;
+pub mod submitter;
+
+pub use agent::AgentStream;
+pub use audit::FirstLeaf;
+pub use backoff::Backoff;
+pub use bundling::{BundleSize, GATHER_MAX, draft_bundle, sign_bundle};
+pub use channel::NodeChannel;
+pub use cluster::Cluster;
+pub use connect::{Channels, connect, is_loopback};
+pub use counter::Counter;
+pub use cybermesh_verify::heights::Detail;
+pub use deny_clauses::DenyClauses;
+pub use draft::{DRAFT_BYTES_MAX, Draft, marking};
+pub use endpoints::{Endpoint, Endpoints, OwnProducer};
+pub use error::ClientError;
+pub use heights::HeightSource;
+pub use key_signer::KeySigner;
+pub use nodes::{Delivery, Nodes, Number};
+pub use numbering::{BATCH_EVENTS_MAX, Place, UnsignedEvent, WINDOW_EVENTS_MAX, unused_seq};
+pub use own_stream::OwnStream;
+pub use pipeline::Pipeline;
+pub use race::PATIENCE;
+pub use readers::{DECISION_AGE_MS_MAX, check_recent, unknown_reader};
+pub use rpc::{Client, ProvenItem, ProvenRow};
+pub use send::{Sent, send};
+pub use source::{Contents, ProvenHeight, Source, SourceError};
+pub use state::ProvenSubtree;
+pub use stored::{next_seq, read_row};
