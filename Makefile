@@ -8,7 +8,7 @@ override ONLY := $(value ONLY)
 export ONLY
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo install up up-local quick test check gate nightly coverage bench bless release-check release
+.PHONY: help demo install up up-local quick test format check gate nightly coverage bench bless release-check release
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -31,6 +31,9 @@ quick: ## after every edit: run the repository's lints and the fast tests of the
 
 test: ## run the tests that need no server (ONLY=pattern: any other tests; LIST=1 FULL=1 SEED=7)
 	@bash scripts/test.sh
+
+format: ## format Rust, JavaScript and Python
+	@sh scripts/setup.sh lints python npm && sh scripts/format.sh
 
 check: ## check format, clippy, documentation, alert rules and supply chain
 	@bash scripts/check.sh

@@ -11,8 +11,8 @@ check_supply() {
 
 check_all() {
     local promtool unmet
-    unmet=$(sh scripts/setup.sh lints cargo-deny 8>&-) && [ -z "$unmet" ] || give_up "${unmet:-the setup did not finish}"
-    step format cargo fmt --all --check
+    unmet=$(sh scripts/setup.sh lints python npm cargo-deny 8>&-) && [ -z "$unmet" ] || give_up "${unmet:-the setup did not finish}"
+    step format sh scripts/format.sh --check
     step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
     step docs env RUSTDOCFLAGS=-Dwarnings cargo doc --workspace --no-deps $LOCKED
     if promtool=$(command -v promtool) || promtool=$(bash scripts/unpack.sh prometheus)/usr/bin/promtool; then

@@ -18,6 +18,7 @@ packages_of() {
         guides) lacking curl jq ping:iputils-ping ;;
         clients) lacking kcat protoc:protobuf-compiler; any_file /usr/include/google/protobuf/timestamp.proto || echo libprotobuf-dev ;;
         journal) lacking journalctl:systemd ;;
+        npm) lacking node:nodejs npm ;;
         browser)
             lacking "$CHROMIUM:chromium-headless-shell" node:nodejs npm
             [ -n "$(fc-list 2>/dev/null)" ] || echo fontconfig fonts-dejavu-core ;;
@@ -63,7 +64,7 @@ provide() {
         prometheus | enforcers | detectors)
             have apt-get || no_download='this system has no apt-get'
             logged scripts/unpack.sh "$1" || echo "its programs come from Debian's packages, and $no_download" ;;
-        browser) get_npm_packages ;;
+        browser | npm) get_npm_packages ;;
         namespaces) logged unshare -Urmpf --mount-proc true || echo "$no_namespaces" ;;
         network)
             logged unshare -Urn sh -ec 'ip link add name lan type bridge; ip link add type veth

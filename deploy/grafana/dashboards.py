@@ -62,11 +62,15 @@ def draw(panel: dict, lines: list) -> str:
     high = high if high > low else low + 1
     across = lambda at: left + (at - begin) / max(end - begin, 1) * (right - left)
     up = lambda value: bottom - (value - low) / (high - low) * (bottom - top)
-    drawn = [f'<g transform="translate({x} {y})"><rect width="{width}" height="{height}" rx="6" class="panel"/>']
+    drawn = [
+        f'<g transform="translate({x} {y})"><rect width="{width}" height="{height}" rx="6" class="panel"/>'
+    ]
     drawn.append(f'<text x="14" y="21" class="title">{escape(panel["title"])}</text>')
     for value in (low, (low + high) / 2, high):
         drawn.append(f'<path d="M{left} {up(value):.1f}H{right}" class="grid"/>')
-        drawn.append(f'<text x="{left - 6}" y="{up(value) + 4:.1f}" class="mark">{number(value, unit)}</text>')
+        drawn.append(
+            f'<text x="{left - 6}" y="{up(value) + 4:.1f}" class="mark">{number(value, unit)}</text>'
+        )
     legend_x = left
     for (name, points), colour in zip(lines, COLOURS * len(lines)):
         path = " ".join(f"{across(at):.1f},{up(value):.1f}" for at, value in points)

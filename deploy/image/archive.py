@@ -33,9 +33,19 @@ for line in Path(__file__).with_name("Dockerfile").read_text().split("\nFROM scr
 layer, name, architecture, level = Path(sys.argv[1]).read_bytes(), *sys.argv[2:]
 created = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(int(os.environ["SOURCE_DATE_EPOCH"])))
 rootfs = {"type": "layers", "diff_ids": ["sha256:" + hashlib.sha256(layer).hexdigest()]}
-config = {"architecture": architecture, "os": "linux", "created": created, "config": settings, "rootfs": rootfs}
+config = {
+    "architecture": architecture,
+    "os": "linux",
+    "created": created,
+    "config": settings,
+    "rootfs": rootfs,
+}
 manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar.gz"]}]
-files = {"manifest.json": json.dumps(manifest).encode(), "config.json": json.dumps(config).encode(), "layer.tar.gz": gzip.compress(layer, int(level), mtime=0)}
+files = {
+    "manifest.json": json.dumps(manifest).encode(),
+    "config.json": json.dumps(config).encode(),
+    "layer.tar.gz": gzip.compress(layer, int(level), mtime=0),
+}
 with tarfile.open(fileobj=sys.stdout.buffer, mode="w|") as archive:
     for path, content in files.items():
         entry = tarfile.TarInfo(path)

@@ -39,13 +39,30 @@ def component(name: str, version: str, purl: str) -> dict:
 def crates(features: list[str]) -> list[dict]:
     with open("Cargo.lock", "rb") as file:
         hashes = {(one["name"], one["version"]): one.get("checksum") for one in tomllib.load(file)["package"]}
-    tree = said("cargo", "tree", "--locked", "-p", "cybermesh", *features, "-e", "normal,no-proc-macro", "--prefix", "none", "--format", "{p}|{l}")
+    tree = said(
+        "cargo",
+        "tree",
+        "--locked",
+        "-p",
+        "cybermesh",
+        *features,
+        "-e",
+        "normal,no-proc-macro",
+        "--prefix",
+        "none",
+        "--format",
+        "{p}|{l}",
+    )
     found = {}
-    for name, version, licence in re.findall(r"^(\S+) v([^\s|]+)[^|]*\|(.*?)(?: \(\*\))?$", tree, re.MULTILINE):
+    for name, version, licence in re.findall(
+        r"^(\S+) v([^\s|]+)[^|]*\|(.*?)(?: \(\*\))?$", tree, re.MULTILINE
+    ):
         one = component(name, version, f"pkg:cargo/{name}@{quote(version)}")
         licence = re.sub(" */ *", " OR ", licence)
         # The crate's manifest omits the licence of the C library that it links statically.
-        one["licenses"] = [{"expression": f"({licence}) AND BSD-2-Clause" if name == "tikv-jemalloc-sys" else licence}]
+        one["licenses"] = [
+            {"expression": f"({licence}) AND BSD-2-Clause" if name == "tikv-jemalloc-sys" else licence}
+        ]
         if checksum := hashes[name, version]:
             one["hashes"] = [{"alg": "SHA-256", "content": checksum}]
         found[name, version] = one
@@ -91,7 +108,11 @@ def package_of(path: str) -> list[str] | None:
     # dpkg knows the file under only one of the two names of its folder.
     real = os.path.realpath(path).removeprefix("/usr")
     known = subprocess.run(["dpkg", "-S", real, "/usr" + real], text=True, capture_output=True).stdout
-    return said("dpkg-query", "-W", "-f", "${Package} ${Version}\n", known.split(": ")[0]).split()[:2] if known else None
+    return (
+        said("dpkg-query", "-W", "-f", "${Package} ${Version}\n", known.split(": ")[0]).split()[:2]
+        if known
+        else None
+    )
 
 
 program, *others = crates(sys.argv[2:])

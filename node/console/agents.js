@@ -19,7 +19,13 @@ const ROWS_MAX = 100;
 const FLEET_COLUMNS = ['Agent', 'State', 'Acknowledged', 'Enforced height', 'Outputs', 'Attributes'];
 const COVERAGE_COLUMNS = ['Agent', 'State', 'Rule', 'Acknowledged', 'Outputs'];
 /** The states of an agent, worst first. @type {Record<string, Tone>} */
-const FLEET_TONES = { unreachable: 'failed', 'with failures': 'failed', stale: 'warning', paused: 'warning', healthy: 'ok' };
+const FLEET_TONES = {
+  unreachable: 'failed',
+  'with failures': 'failed',
+  stale: 'warning',
+  paused: 'warning',
+  healthy: 'ok',
+};
 /** The states of an agent towards a subject, worst first. @type {Record<BoundAgent['state'], Tone>} */
 const COVERAGE_TONES = {
   failed: 'failed',
@@ -40,9 +46,15 @@ function failureText({ output, kind, value, reason }) {
 
 /** Lists the failures that an agent has named, and counts the others. @param {Acknowledgement} signed */
 export function failures({ failed, failures: named }) {
-  return failed > 0 && h('ul', {},
-    named.map((failure) => h('li', {}, failureText(failure))),
-    failed > named.length && h('li', {}, `${plural(failed - named.length, 'failure')} without a name`));
+  return (
+    failed > 0 &&
+    h(
+      'ul',
+      {},
+      named.map((failure) => h('li', {}, failureText(failure))),
+      failed > named.length && h('li', {}, `${plural(failed - named.length, 'failure')} without a name`),
+    )
+  );
 }
 
 /** Links the newest acknowledgement to its receipt. @param {Agent} agent @returns {Content} */
@@ -67,30 +79,56 @@ function attributes(agent) {
  * @param {string[]} columns @param {(entry: E) => Content[]} cells
  */
 function agentList(view, entries, tones, columns, cells) {
-  const groups = Object.entries(tones).map(([label, tone]) => {
-    const members = entries.filter(({ state }) => state === label);
-    return { label: label.replace('_', ' '), tone, members, count: members.length };
-  }).filter(({ count }) => count > 0);
-  const text = h('input', { value: view.route.query.get('filter'), placeholder: 'any', autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' });
-  const state = h('select', {}, h('option', { value: '' }, 'any'), groups.map(({ label }) => h('option', {}, label)));
+  const groups = Object.entries(tones)
+    .map(([label, tone]) => {
+      const members = entries.filter(({ state }) => state === label);
+      return { label: label.replace('_', ' '), tone, members, count: members.length };
+    })
+    .filter(({ count }) => count > 0);
+  const text = h('input', {
+    value: view.route.query.get('filter'),
+    placeholder: 'any',
+    autocomplete: 'off',
+    autocapitalize: 'off',
+    spellcheck: 'false',
+  });
+  const state = h(
+    'select',
+    {},
+    h('option', { value: '' }, 'any'),
+    groups.map(({ label }) => h('option', {}, label)),
+  );
   const [rows, status] = [h('div'), h('span', { class: 'muted', role: 'status' })];
   const [previous, next] = ['Previous', 'Next'].map((name) => h('button', { type: 'button' }, name));
   let first = 0;
   const show = (/** @type {number} */ from) => {
     const wanted = text.value.trim().toLowerCase();
     const fits = (/** @type {E} */ { agent }) =>
-      [agent.path, ...attributes(agent), ...(agent.last?.outputs ?? [])].some((part) => part.toLowerCase().includes(wanted));
-    const found = groups.flatMap(({ label, members }) => (state.value === '' || state.value === label ? members.filter(fits) : []));
+      [agent.path, ...attributes(agent), ...(agent.last?.outputs ?? [])].some((part) =>
+        part.toLowerCase().includes(wanted),
+      );
+    const found = groups.flatMap(({ label, members }) =>
+      state.value === '' || state.value === label ? members.filter(fits) : [],
+    );
     const shown = found.slice((first = from), from + ROWS_MAX);
     const isLong = found.length > ROWS_MAX;
     replace(rows, shown.length > 0 && table(columns, shown.map(cells)));
-    replace(status, found.length === 0 ? 'No agent matches.' : `${isLong ? `${number(from + 1)} to ${number(from + shown.length)} of ` : ''}${plural(found.length, 'agent')}`);
+    replace(
+      status,
+      found.length === 0
+        ? 'No agent matches.'
+        : `${isLong ? `${number(from + 1)} to ${number(from + shown.length)} of ` : ''}${plural(found.length, 'agent')}`,
+    );
     previous.hidden = next.hidden = !isLong;
     previous.disabled = from === 0;
     next.disabled = from + ROWS_MAX >= found.length;
   };
   // A disabled button loses the focus.
-  const turn = (/** @type {HTMLButtonElement} */ button, /** @type {HTMLButtonElement} */ other, /** @type {number} */ step) =>
+  const turn = (
+    /** @type {HTMLButtonElement} */ button,
+    /** @type {HTMLButtonElement} */ other,
+    /** @type {number} */ step,
+  ) =>
     button.addEventListener('click', () => {
       show(first + step);
       if (button.disabled) other.focus();
@@ -101,11 +139,17 @@ function agentList(view, entries, tones, columns, cells) {
   show(0);
   return [
     card(null, shareBar(groups.toReversed())),
-    card(null,
-      h('div', { class: 'fields', role: 'group', 'aria-label': 'Filters' },
-        h('label', { class: 'wide' }, 'Path, attribute or output', text), h('label', {}, 'State', state)),
+    card(
+      null,
+      h(
+        'div',
+        { class: 'fields', role: 'group', 'aria-label': 'Filters' },
+        h('label', { class: 'wide' }, 'Path, attribute or output', text),
+        h('label', {}, 'State', state),
+      ),
       h('div', { class: 'actions' }, previous, next, status),
-      rows),
+      rows,
+    ),
   ];
 }
 
@@ -124,7 +168,9 @@ function fleetCells({ agent, state }, nowMs) {
     [
       nowrap(toned(FLEET_TONES[state], reachability, state !== reachability && `, ${state}`)),
       last && msOf(last.paused_until) > nowMs && note(`The pause ends at ${clock(last.paused_until)}.`),
-      last && last.failed > 0 && h('details', {}, h('summary', {}, plural(last.failed, 'failure')), failures(last)),
+      last &&
+        last.failed > 0 &&
+        h('details', {}, h('summary', {}, plural(last.failed, 'failure')), failures(last)),
     ],
     acknowledged(agent),
     last && number(last.height),
@@ -144,14 +190,28 @@ export function agentsPage(view) {
     const open = entries.filter(({ state }) => state !== 'healthy').length;
     if (total === 0) {
       const hint = ['An administrator makes a ticket with ', h('code', {}, 'cybermesh agent ticket'), '. '];
-      return view.show(lead('No agent is enrolled.', h('p', {}, hint, completeness(result, 'agents')), proven(result)));
+      return view.show(
+        lead('No agent is enrolled.', h('p', {}, hint, completeness(result, 'agents')), proven(result)),
+      );
     }
-    const conclusion = open > 0
-      ? toned('warning', `${number(open)} of ${plural(total, 'agent')} ${open === 1 ? 'needs' : 'need'} attention.`)
-      : toned('ok', total === 1 ? 'The only agent is healthy.' : `All ${number(total)} agents are healthy.`);
+    const conclusion =
+      open > 0
+        ? toned(
+            'warning',
+            `${number(open)} of ${plural(total, 'agent')} ${open === 1 ? 'needs' : 'need'} attention.`,
+          )
+        : toned(
+            'ok',
+            total === 1 ? 'The only agent is healthy.' : `All ${number(total)} agents are healthy.`,
+          );
     view.show(
-      lead(conclusion, h('p', {}, completeness(result, 'agents'), ' Select an acknowledgement to verify its receipt.'), proven(result)),
-      agentList(view, entries, FLEET_TONES, FLEET_COLUMNS, (entry) => fleetCells(entry, nowMs)));
+      lead(
+        conclusion,
+        h('p', {}, completeness(result, 'agents'), ' Select an acknowledgement to verify its receipt.'),
+        proven(result),
+      ),
+      agentList(view, entries, FLEET_TONES, FLEET_COLUMNS, (entry) => fleetCells(entry, nowMs)),
+    );
   });
 }
 
@@ -177,7 +237,11 @@ function coverageCells(bound) {
   return [
     h('a', { href: href(['agents'], { filter: agent.path }) }, isolated(agent.path)),
     coverageState(bound),
-    [`${rule.action} `, subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped), note(isolated(`for ${scopeName(rule.scope)}`))],
+    [
+      `${rule.action} `,
+      subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
+      note(isolated(`for ${scopeName(rule.scope)}`)),
+    ],
     acknowledged(agent),
     outputs(agent),
   ];
@@ -186,12 +250,17 @@ function coverageCells(bound) {
 /** @param {string[]} subject @param {BoundAgent[]} bound @returns {Content} */
 function coverageConclusion([kind, value], bound) {
   if (bound.length === 0) return ['No rule tells an agent to block ', kind, ' ', quoted(value), '.'];
-  const having = (/** @type {Tone} */ tone) => bound.filter(({ state }) => COVERAGE_TONES[state] === tone).length;
+  const having = (/** @type {Tone} */ tone) =>
+    bound.filter(({ state }) => COVERAGE_TONES[state] === tone).length;
   /** @type {Tone[]} */
   const worstFirst = ['failed', 'warning', 'neutral'];
   const enforcing = having('ok');
-  return toned(worstFirst.find(having) ?? 'ok',
-    `${number(enforcing)} of ${plural(bound.length, 'agent')} ${enforcing === 1 || bound.length === 1 ? 'blocks' : 'block'} ${kind} `, quoted(value), '.');
+  return toned(
+    worstFirst.find(having) ?? 'ok',
+    `${number(enforcing)} of ${plural(bound.length, 'agent')} ${enforcing === 1 || bound.length === 1 ? 'blocks' : 'block'} ${kind} `,
+    quoted(value),
+    '.',
+  );
 }
 
 /** @param {View} view */
@@ -207,15 +276,26 @@ export function coveragePage(view) {
     const unbound = agents.length - bound.length;
     const subject = [named?.kind ?? kind, named?.value ?? ''];
     view.show(
-      lead(coverageConclusion(subject, bound),
-        h('p', {}, 'Coverage shows what the agents have signed, not what their hosts do. ',
-          unbound > 0 && `${plural(unbound, 'agent has', 'agents have')} no blocking rule about this subject. `,
-          completeness(result, 'rules and agents')),
-        proven(result)),
+      lead(
+        coverageConclusion(subject, bound),
+        h(
+          'p',
+          {},
+          'Coverage shows what the agents have signed, not what their hosts do. ',
+          unbound > 0 &&
+            `${plural(unbound, 'agent has', 'agents have')} no blocking rule about this subject. `,
+          completeness(result, 'rules and agents'),
+        ),
+        proven(result),
+      ),
       switchNotice(switches, ' about this subject'),
       bound.length > 0 && agentList(view, bound, COVERAGE_TONES, COVERAGE_COLUMNS, coverageCells),
-      h('div', { class: 'actions' },
+      h(
+        'div',
+        { class: 'actions' },
         linkButton('Show the score and the rules', href(['subject', ...subject], { tenant })),
-        tenant && linkButton('Show all tenants', href(['coverage', ...subject]))));
+        tenant && linkButton('Show all tenants', href(['coverage', ...subject])),
+      ),
+    );
   });
 }

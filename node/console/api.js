@@ -40,13 +40,23 @@ export class ApiError extends Error {
 function unreachable(cause, status = 0) {
   const remedy = 'Check that the node runs, or open the console of another node.';
   const detail = cause instanceof Error ? cause.message : String(cause);
-  return new ApiError(status, { code: 'console.unreachable', meaning: 'The node does not answer.', remedy, detail });
+  return new ApiError(status, {
+    code: 'console.unreachable',
+    meaning: 'The node does not answer.',
+    remedy,
+    detail,
+  });
 }
 
 /** @param {string} detail */
 export function invalidReply(detail, status = 200) {
   const remedy = 'Reload the page, or open the console of another node.';
-  return new ApiError(status, { code: 'console.reply', meaning: "The node's answer is invalid.", remedy, detail });
+  return new ApiError(status, {
+    code: 'console.reply',
+    meaning: "The node's answer is invalid.",
+    remedy,
+    detail,
+  });
 }
 
 /**
@@ -55,9 +65,12 @@ export function invalidReply(detail, status = 200) {
  * @param {any} problem
  */
 function refusal(status, problem) {
-  if (status === 502 || status === 504) return unreachable(problem?.detail ?? `HTTP status ${status}`, status);
+  if (status === 502 || status === 504)
+    return unreachable(problem?.detail ?? `HTTP status ${status}`, status);
   if (typeof problem?.code !== 'string') return invalidReply(`HTTP status ${status}`, status);
-  const [meaning, remedy, detail] = [problem.title, problem.remedy, problem.detail].map((text) => String(text ?? ''));
+  const [meaning, remedy, detail] = [problem.title, problem.remedy, problem.detail].map((text) =>
+    String(text ?? ''),
+  );
   return new ApiError(status, { code: problem.code, meaning, remedy, detail });
 }
 
@@ -145,7 +158,8 @@ export class Api {
     const token = this.#token()?.replace(/[^!-~]/g, '?');
     const connection = new AbortController();
     const abort = () => connection.abort();
-    const watch = () => setTimeout(() => connection.abort(new Error(`no data for ${silenceMs / 1000} s`)), silenceMs);
+    const watch = () =>
+      setTimeout(() => connection.abort(new Error(`no data for ${silenceMs / 1000} s`)), silenceMs);
     let timer = watch();
     /** @param {Response} response */
     async function* body(response) {
@@ -168,7 +182,10 @@ export class Api {
         signal: connection.signal,
       });
       if (!response.ok) {
-        throw refusal(response.status, parseJson(new TextDecoder().decode(await concatenate(body(response)))));
+        throw refusal(
+          response.status,
+          parseJson(new TextDecoder().decode(await concatenate(body(response)))),
+        );
       }
       yield* body(response);
     } catch (error) {
@@ -189,7 +206,9 @@ export class Api {
   async bytes(path, query = {}, signal) {
     const deadline = AbortSignal.timeout(REQUEST_MS);
     try {
-      return await concatenate(this.#chunks(path, query, SILENCE_MS, signal ? AbortSignal.any([signal, deadline]) : deadline));
+      return await concatenate(
+        this.#chunks(path, query, SILENCE_MS, signal ? AbortSignal.any([signal, deadline]) : deadline),
+      );
     } catch (error) {
       throw error === deadline.reason ? unreachable(error) : error;
     }
@@ -222,14 +241,21 @@ export class Api {
   async stream(path, query, { signal, onMessage, onState, after = null }) {
     while (!signal.aborted) {
       try {
-        for await (const message of this.#messages(path, { ...query, after }, signal, () => onState?.(null))) {
+        for await (const message of this.#messages(path, { ...query, after }, signal, () =>
+          onState?.(null),
+        )) {
           after = message.id ?? after;
-          if (message.event === 'ended' && message.data?.code) throw refusal(message.data.status, message.data);
+          if (message.event === 'ended' && message.data?.code)
+            throw refusal(message.data.status, message.data);
           if (message.data && message.event !== 'ended' && message.event !== 'lagged') onMessage(message);
         }
       } catch (error) {
         if (signal.aborted) break;
-        if (!(error instanceof ApiError && (error.unreachable || error.status === 429 || error.status >= 500))) throw error;
+        if (!(
+          error instanceof ApiError &&
+          (error.unreachable || error.status === 429 || error.status >= 500)
+        ))
+          throw error;
         onState?.(error);
       }
       await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));

@@ -26,8 +26,13 @@ const ANALYST = /^analyst ([0-9a-f]{64})$/;
 
 /** Shortens the hashes of a text, and links them if they are ids of items. @param {string} text @param {boolean} areItems */
 function withShortHashes(text, areItems) {
-  const hash = (/** @type {string} */ hex) => (areItems ? eventLink(hex, short(hex, 8)) : h('span', { title: hex }, short(hex, 8)));
-  return h('bdi', {}, text.split(HASH).map((part, index) => (index % 2 ? hash(part) : part)));
+  const hash = (/** @type {string} */ hex) =>
+    areItems ? eventLink(hex, short(hex, 8)) : h('span', { title: hex }, short(hex, 8));
+  return h(
+    'bdi',
+    {},
+    text.split(HASH).map((part, index) => (index % 2 ? hash(part) : part)),
+  );
 }
 
 /** @param {AuditLine} line @param {Map<string, Lookup>} names @returns {Content[]} */
@@ -39,7 +44,9 @@ function chainCells({ kind, method, object, tenant, reason, height }, names) {
   const details = kind === 'rule' ? reason.replace(', by ', ', made by ') : reason;
   return [
     isolated(`${kind}: ${method.split('.').at(-1)}`.replaceAll('_', ' ')),
-    kind === 'rule' ? subjectLink(subjectKind, value.join(' '), tenantOf(tenant)) : [kind === 'verdict' && 'event ', withShortHashes(object, areItems)],
+    kind === 'rule'
+      ? subjectLink(subjectKind, value.join(' '), tenantOf(tenant))
+      : [kind === 'verdict' && 'event ', withShortHashes(object, areItems)],
     tenant,
     analyst ? ['by ', lookedUp(analyst)] : withShortHashes(details, kind === 'governance'),
     blockLink(height),
@@ -64,20 +71,57 @@ export function auditPage(view) {
   const [, text, noun, query] = CHOICES.find(([name]) => name === route.query.get('show')) ?? CHOICES[0];
   return view.run(async () => {
     /** @type {AuditLines} */
-    const { lines, next, unreadable } = await api.json('/v1/audit', { ...query, order: 'newest', principal: route.query.get('principal'), from }, signal);
+    const { lines, next, unreadable } = await api.json(
+      '/v1/audit',
+      { ...query, order: 'newest', principal: route.query.get('principal'), from },
+      signal,
+    );
     const isChain = query.log === 'chain';
-    const names = await (await view.chain()).names(lines.flatMap(({ kind, reason }) => (kind === 'verdict' && ANALYST.exec(reason)?.[1]) || []), signal);
-    const columns = isChain ? ['Change', 'Object', 'Tenant', 'Details', 'Block'] : ['Principal', 'Request', 'Tenant', 'Result', 'Count'];
-    const rows = lines.map((line) => [nowrap(clock(Date.parse(line.at))), ...(isChain ? chainCells(line, names) : nodeCells(line))]);
+    const names = await (
+      await view.chain()
+    ).names(
+      lines.flatMap(({ kind, reason }) => (kind === 'verdict' && ANALYST.exec(reason)?.[1]) || []),
+      signal,
+    );
+    const columns = isChain
+      ? ['Change', 'Object', 'Tenant', 'Details', 'Block']
+      : ['Principal', 'Request', 'Tenant', 'Result', 'Count'];
+    const rows = lines.map((line) => [
+      nowrap(clock(Date.parse(line.at))),
+      ...(isChain ? chainCells(line, names) : nodeCells(line)),
+    ]);
     const part = from ? 'This part of the log' : next === null ? 'The log' : 'The newest part of the log';
     view.show(
-      lead(`${part} has ${lines.length === 0 ? `no such ${noun}` : plural(lines.length, noun)}.`,
+      lead(
+        `${part} has ${lines.length === 0 ? `no such ${noun}` : plural(lines.length, noun)}.`,
         unreadable > 0 && note(toned('failed', `The page leaves out ${plural(unreadable, 'damaged line')}.`)),
-        reportedList(isChain ? [h('code', {}, 'cybermesh audit list'), ' proves these entries. The page of a subject says who changed its rules.'] : [h('code', {}, 'cybermesh audit verify'), ' checks the log of each node.'])),
-      card(null, filterForm(route, [['show', 'Show', CHOICES.map(([name, label]) => [name, label])], ['principal', 'Principal', 'any, or key:grafana']], 'Filter')),
+        reportedList(
+          isChain
+            ? [
+                h('code', {}, 'cybermesh audit list'),
+                ' proves these entries. The page of a subject says who changed its rules.',
+              ]
+            : [h('code', {}, 'cybermesh audit verify'), ' checks the log of each node.'],
+        ),
+      ),
+      card(
+        null,
+        filterForm(
+          route,
+          [
+            ['show', 'Show', CHOICES.map(([name, label]) => [name, label])],
+            ['principal', 'Principal', 'any, or key:grafana'],
+          ],
+          'Filter',
+        ),
+      ),
       rows.length > 0 && card(text, table(['Time', ...columns], rows)),
-      h('div', { class: 'actions' },
+      h(
+        'div',
+        { class: 'actions' },
         from && linkButton('Newest lines', changed(route, { from: null })),
-        next !== null && linkButton('Older lines', changed(route, { from: String(next) }))));
+        next !== null && linkButton('Older lines', changed(route, { from: String(next) })),
+      ),
+    );
   });
 }

@@ -40,33 +40,57 @@ export function unchecked(reason) {
  */
 export function proven(result, { past = false } = {}) {
   if (result.proof === 'unchecked') {
-    return h('div', { class: 'proven' }, unchecked(result.reason === 'no-genesis' ? 'no genesis hash is pinned' : 'this console cannot verify'));
+    return h(
+      'div',
+      { class: 'proven' },
+      unchecked(result.reason === 'no-genesis' ? 'no genesis hash is pinned' : 'this console cannot verify'),
+    );
   }
-  const badge = h('span', { class: 'badge ok', 'data-proof': 'verified', 'data-decided': past ? null : result.time_ms },
-    mark(), `proven at height ${number(result.height)}, `, h('span', {}, clock(result.time_ms)));
+  const badge = h(
+    'span',
+    { class: 'badge ok', 'data-proof': 'verified', 'data-decided': past ? null : result.time_ms },
+    mark(),
+    `proven at height ${number(result.height)}, `,
+    h('span', {}, clock(result.time_ms)),
+  );
   if (!past) showAge(badge);
   return h('div', { class: 'proven' }, badge);
 }
 
 /** Returns the badge of a list or a count, which has no proof. @param {Content} [hint] */
 export function reportedList(hint = 'Select an event to verify it.') {
-  const badge = h('span', { class: 'badge neutral', 'data-proof': 'unchecked' }, 'reported by the node, without proof');
+  const badge = h(
+    'span',
+    { class: 'badge neutral', 'data-proof': 'unchecked' },
+    'reported by the node, without proof',
+  );
   return h('div', { class: 'proven' }, badge, hint && note(hint));
 }
 
 /** Says from when an answer is complete, if it does not cover its whole range. @param {{as_of: AsOf}} answer */
 export function partialNote({ as_of: { complete_since } }) {
-  return complete_since !== null && note(toned('warning', `The answer is complete only since ${clock(complete_since)}.`));
+  return (
+    complete_since !== null &&
+    note(toned('warning', `The answer is complete only since ${clock(complete_since)}.`))
+  );
 }
 
 /** @param {Failure} failure */
 export function failureSentence(failure) {
-  return toned('failed', failure.code === 'genesis.other' ? 'This node belongs to another chain.' : 'The answer of the node fails its proof.');
+  return toned(
+    'failed',
+    failure.code === 'genesis.other'
+      ? 'This node belongs to another chain.'
+      : 'The answer of the node fails its proof.',
+  );
 }
 
 /** Returns the whole content of a page whose proof failed. @param {Failure} failure */
 export function failedPage(failure) {
-  return [lead(failureSentence(failure), h('p', {}, 'The console shows no value from this answer.')), failedProof(failure)];
+  return [
+    lead(failureSentence(failure), h('p', {}, 'The console shows no value from this answer.')),
+    failedProof(failure),
+  ];
 }
 
 /** @param {number | null} id */
@@ -98,21 +122,46 @@ export function completeness({ proof, reason: cause, value: { as_of } }, content
   const refused = as_of.withheld.length > 0 ? ` The node has refused ${listed(as_of.withheld)}.` : '';
   if (all) return `${claim} all tenants.${refused}`;
   const none = content === 'rules' ? 'the rules that bind everybody' : 'no tenant';
-  const own = tenants.length === 0 ? none : `${tenants.length === 1 ? 'tenant' : 'tenants'} ${listed(tenants)}`;
+  const own =
+    tenants.length === 0 ? none : `${tenants.length === 1 ? 'tenant' : 'tenants'} ${listed(tenants)}`;
   return `${claim} ${own}. It leaves out the ${content} of other tenants.${refused}`;
 }
 
 /** Returns a notice about the standing kill switches. @param {Rule[]} first @param {string} [about] Limits the counted rules. */
 export function switchNotice(first, about = '') {
   const count = first.length;
-  const describe = (/** @type {Rule} */ rule) => h('p', {},
-    isolated(rule.scope === '*' ? 'All agents' : `The agents of ${scopeName(rule.scope)}`),
-    ` ignore automatic rules and deny lists until ${clock(rule.expires_at, 'minutes')} (`, h('span', {}, reason(rule)), '). ',
-    `The switch suspends ${rule.suspends === 0 ? 'no rule' : plural(rule.suspends, 'rule')}${about}.`);
-  return count > 0 && h('div', { class: 'notice warning', 'data-key': 'switches' },
-    h('p', {}, toned('warning', h('strong', {}, count === 1 ? 'A kill switch stands.' : `${number(count)} kill switches stand.`))),
-    first.map(describe),
-    note(count === SWITCHES_MAX && 'Further ones may stand. ', 'The rules of operators stay in force. ', h('code', {}, 'cybermesh rule resume'), ' ends a switch.'));
+  const describe = (/** @type {Rule} */ rule) =>
+    h(
+      'p',
+      {},
+      isolated(rule.scope === '*' ? 'All agents' : `The agents of ${scopeName(rule.scope)}`),
+      ` ignore automatic rules and deny lists until ${clock(rule.expires_at, 'minutes')} (`,
+      h('span', {}, reason(rule)),
+      '). ',
+      `The switch suspends ${rule.suspends === 0 ? 'no rule' : plural(rule.suspends, 'rule')}${about}.`,
+    );
+  return (
+    count > 0 &&
+    h(
+      'div',
+      { class: 'notice warning', 'data-key': 'switches' },
+      h(
+        'p',
+        {},
+        toned(
+          'warning',
+          h('strong', {}, count === 1 ? 'A kill switch stands.' : `${number(count)} kill switches stand.`),
+        ),
+      ),
+      first.map(describe),
+      note(
+        count === SWITCHES_MAX && 'Further ones may stand. ',
+        'The rules of operators stay in force. ',
+        h('code', {}, 'cybermesh rule resume'),
+        ' ends a switch.',
+      ),
+    )
+  );
 }
 
 /** @param {Pick<Rule, 'action' | 'scope' | 'suspended_for'>} rule */
@@ -120,22 +169,38 @@ export function actionCell({ action, scope, suspended_for = [] }) {
   const isOff = suspended_for.includes(scope);
   return [
     h('span', { class: `chip ${isOff ? 'neutral' : ACTION_TONES[action]}` }, action),
-    suspended_for.length > 0 && note(toned('warning', isOff ? 'suspended' : isolated(`suspended for ${listed(suspended_for)}`))),
+    suspended_for.length > 0 &&
+      note(toned('warning', isOff ? 'suspended' : isolated(`suspended for ${listed(suspended_for)}`))),
   ];
 }
 
 /** @param {Rule[]} rules */
 export function rulesTable(rules) {
   const columns = ['Subject', 'Action', 'Scope', 'Priority', 'Until', 'Reason', 'Agents'];
-  const rows = rules.map((rule) => tableRow(columns, [
-    rule.action === 'suspend' ? 'automatic rules and deny lists' : subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
-    actionCell(rule),
-    isolated(scopeName(rule.scope)),
-    number(rule.priority),
-    [nowrap(clock(rule.expires_at, 'minutes')), note(relative(rule.expires_at))],
-    [reason(rule), rule.title && note('Title of its event, reported by the node: ', isolated(rule.title))],
-    (rule.action === 'deny' || rule.action === 'quarantine')
-      && h('a', { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) }, 'coverage'),
-  ], [rule.kind, rule.value, rule.scope, rule.action, rule.origin, rule.list].join(' ')));
+  const rows = rules.map((rule) =>
+    tableRow(
+      columns,
+      [
+        rule.action === 'suspend'
+          ? 'automatic rules and deny lists'
+          : subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
+        actionCell(rule),
+        isolated(scopeName(rule.scope)),
+        number(rule.priority),
+        [nowrap(clock(rule.expires_at, 'minutes')), note(relative(rule.expires_at))],
+        [
+          reason(rule),
+          rule.title && note('Title of its event, reported by the node: ', isolated(rule.title)),
+        ],
+        (rule.action === 'deny' || rule.action === 'quarantine') &&
+          h(
+            'a',
+            { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) },
+            'coverage',
+          ),
+      ],
+      [rule.kind, rule.value, rule.scope, rule.action, rule.origin, rule.list].join(' '),
+    ),
+  );
   return tableAround(columns, h('tbody', {}, rows));
 }

@@ -41,7 +41,8 @@ export async function openChain(api, pinned, memory) {
   const trust = { proof: 'unchecked', reason: null, failure: null, pinned, node_genesis: null };
   if (!verifier) {
     const node_genesis = String((await api.json('/v1/status')).chain);
-    if (!pinned || pinned === node_genesis) return new Chain(api, null, { ...trust, node_genesis, reason: 'no-verifier' });
+    if (!pinned || pinned === node_genesis)
+      return new Chain(api, null, { ...trust, node_genesis, reason: 'no-verifier' });
     const failure = {
       code: 'genesis.other',
       meaning: 'The genesis does not match the trusted hash, so it belongs to a different chain.',
@@ -55,7 +56,12 @@ export async function openChain(api, pinned, memory) {
   trust.node_genesis = hash.ok ? hash.value : null;
   const opened = hash.ok ? verifier.call('open', { genesis: pinned ?? trust.node_genesis }, genesis) : hash;
   if (!opened.ok) return new Chain(api, verifier, { ...trust, proof: 'failed', failure: opened.failure });
-  return new Chain(api, verifier, pinned ? { ...trust, proof: 'verified' } : { ...trust, reason: 'no-genesis' }, memory);
+  return new Chain(
+    api,
+    verifier,
+    pinned ? { ...trust, proof: 'verified' } : { ...trust, reason: 'no-genesis' },
+    memory,
+  );
 }
 
 /** An optional part of a page may be forbidden, unknown, pruned or throttled. */
@@ -94,7 +100,9 @@ export class Chain {
    * @returns {Promise<Result<any> & {reply?: any}>}
    */
   async #prove(operation, path, { named, query, whole }, signal) {
-    const question = Object.fromEntries(Object.entries({ ...query, ...named }).filter(([, value]) => value !== null));
+    const question = Object.fromEntries(
+      Object.entries({ ...query, ...named }).filter(([, value]) => value !== null),
+    );
     const { failure, reason } = this.trust;
     if (failure) return { proof: 'failed', failure };
     // The loop terminates, because each further round needs a verified epoch change.
@@ -103,11 +111,19 @@ export class Chain {
       if (behind) return { proof: 'failed', failure: behind };
       const epoch = this.#epoch;
       const { verifier } = this;
-      const ask = () => this.#api.json(path, { ...query, proof: Boolean(verifier) || operation === 'GetEvent' }, signal);
+      const ask = () =>
+        this.#api.json(path, { ...query, proof: Boolean(verifier) || operation === 'GetEvent' }, signal);
       if (!verifier) {
         const reply = await ask();
         const { height = null, time } = reply.as_of ?? reply.decision ?? reply;
-        return { proof: 'unchecked', reason: 'no-verifier', value: reply, height, time_ms: msOf(time), reply };
+        return {
+          proof: 'unchecked',
+          reason: 'no-verifier',
+          value: reply,
+          height,
+          time_ms: msOf(time),
+          reply,
+        };
       }
       const { reply, answer } = await atOneHeight(async () => {
         const reply = await ask();
@@ -120,9 +136,13 @@ export class Chain {
       });
       // Another tab may have verified a later epoch meanwhile.
       if (!this.#remember(verifier).ok) continue;
-      if (answer.ok) return reason ? { ...answer.value, reply, proof: 'unchecked', reason } : { ...answer.value, reply, proof: 'verified' };
+      if (answer.ok)
+        return reason
+          ? { ...answer.value, reply, proof: 'unchecked', reason }
+          : { ...answer.value, reply, proof: 'verified' };
       const refused = answer.needs_epoch ? await this.#follow(verifier) : null;
-      if (refused || epoch === this.#epoch) return { proof: 'failed', failure: refused ?? answer.failure, reply };
+      if (refused || epoch === this.#epoch)
+        return { proof: 'failed', failure: refused ?? answer.failure, reply };
     }
   }
 
@@ -190,10 +210,19 @@ export class Chain {
     /** @type {Validators['validators']} */
     const validators = result.value.validators;
     for (const [index, one] of validators.entries()) {
-      Object.assign(one, beats[index] ?? { present: one.link ? one.link.state !== 'missing' : null, heartbeat: null, failure: null });
+      Object.assign(
+        one,
+        beats[index] ?? {
+          present: one.link ? one.link.state !== 'missing' : null,
+          heartbeat: null,
+          failure: null,
+        },
+      );
       if (newest_age_ms > HEARTBEAT_AGE_MS) one.present = null;
     }
-    const present = validators.some((one) => one.present !== null) ? validators.filter((one) => one.present).length : null;
+    const present = validators.some((one) => one.present !== null)
+      ? validators.filter((one) => one.present).length
+      : null;
     return { ...result, value: { ...result.value, present, newest_age_ms } };
   }
 
@@ -207,7 +236,10 @@ export class Chain {
     if (this.verifier || result.proof === 'failed') return result;
     const { epoch, quorum, validators } = /** @type {Validators} */ (result.value);
     const unknown = { protocol: null, from_height: null, joined: [], left: [], new_keys: [] };
-    return { ...result, value: [{ epoch, quorum, validators: validators.map(({ name }) => name), ...unknown }] };
+    return {
+      ...result,
+      value: [{ epoch, quorum, validators: validators.map(({ name }) => name), ...unknown }],
+    };
   }
 
   /**
@@ -217,7 +249,12 @@ export class Chain {
    * @returns {Promise<Result<Height>>}
    */
   block(height, range = {}, signal) {
-    return this.#prove('GetHeight', `/v1/blocks/${height || 'newest'}`, { named: { height }, query: range }, signal);
+    return this.#prove(
+      'GetHeight',
+      `/v1/blocks/${height || 'newest'}`,
+      { named: { height }, query: range },
+      signal,
+    );
   }
 
   /**
@@ -227,7 +264,12 @@ export class Chain {
    * @returns {Promise<ItemResult>}
    */
   async event(id, signal) {
-    let result = await this.#prove('GetEvent', `/v1/events/${encodeURIComponent(id)}`, { named: { id }, query: { records: true } }, signal);
+    let result = await this.#prove(
+      'GetEvent',
+      `/v1/events/${encodeURIComponent(id)}`,
+      { named: { id }, query: { records: true } },
+      signal,
+    );
     const { reply } = result;
     if (result.proof !== 'failed') {
       const block = await this.block(Number(result.value.height), { page_size: 0 }, signal).catch(optional);
@@ -262,7 +304,9 @@ export class Chain {
     if (!this.verifier) return null;
     const memory = this.verifier.call('memory', {});
     const genesis = this.trust.pinned ?? this.trust.node_genesis ?? '';
-    return this.verifier.receipt(receipt, genesis, { memory: this.#memory?.get() ?? (memory.ok ? memory.value : null) });
+    return this.verifier.receipt(receipt, genesis, {
+      memory: this.#memory?.get() ?? (memory.ok ? memory.value : null),
+    });
   }
 
   /**
@@ -279,10 +323,14 @@ export class Chain {
     const { scores, rule, other_rules } = result.value;
     /** @type {Finding[]} */
     const findings = scores[0]?.findings.map((finding) => ({ ...finding, tenant: scores[0].tenant })) ?? [];
-    const cited = [...new Set([rule, ...other_rules].flatMap((one) => one?.rests_on ?? []))].slice(0, LOOKUPS_MAX);
+    const cited = [...new Set([rule, ...other_rules].flatMap((one) => one?.rests_on ?? []))].slice(
+      0,
+      LOOKUPS_MAX,
+    );
     const evidence = cited.map((event) => findings.find((one) => one.event === event) ?? { event });
     // The lookups go to the events behind the rules, and then to the strongest findings.
-    for (const finding of [...new Set([...evidence, ...findings])].slice(0, LOOKUPS_MAX)) Object.assign(finding, await this.#finding(finding.event, signal));
+    for (const finding of [...new Set([...evidence, ...findings])].slice(0, LOOKUPS_MAX))
+      Object.assign(finding, await this.#finding(finding.event, signal));
     return { ...result, value: { ...result.value, findings, evidence } };
   }
 
@@ -295,7 +343,12 @@ export class Chain {
    * @returns {Promise<Result<Subject>>}
    */
   score(kind, value, tenant, signal) {
-    return this.#prove('GetSubject', `/v1/subjects/${encodeURIComponent(value)}`, { named: { subject: value }, query: { kind, tenant, curve: true } }, signal);
+    return this.#prove(
+      'GetSubject',
+      `/v1/subjects/${encodeURIComponent(value)}`,
+      { named: { subject: value }, query: { kind, tenant, curve: true } },
+      signal,
+    );
   }
 
   /**
@@ -337,7 +390,9 @@ export class Chain {
    */
   async name(kid, signal) {
     const path = `/v1/state/key/${encodeURIComponent(kid)}`;
-    const found = await this.#cached(path, () => this.#prove('GetRow', path, { named: { kind: 'key', value: kid } }, signal));
+    const found = await this.#cached(path, () =>
+      this.#prove('GetRow', path, { named: { kind: 'key', value: kid } }, signal),
+    );
     return found?.code ? found : (found?.registration?.owner ?? null);
   }
 
@@ -351,7 +406,13 @@ export class Chain {
       const result = await this.item(id, signal);
       if (result.proof === 'failed') return result;
       const { event, time, producer_name } = result.value;
-      const facts = event && { type: event.type, title: event.title, severity_id: event.severity_id, producer: event.producer, tenant: event.tenant };
+      const facts = event && {
+        type: event.type,
+        title: event.title,
+        severity_id: event.severity_id,
+        producer: event.producer,
+        tenant: event.tenant,
+      };
       return { ...result, value: { ...facts, producer_name, decided_at: time } };
     });
     return found?.code ? { type: found } : found;

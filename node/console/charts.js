@@ -25,10 +25,18 @@ export function ring(members, quorum) {
   const known = members.every((one) => one.present !== null);
   const count = `${known ? members.filter((one) => one.present).length : '?'} of ${members.length}`;
   const needed = `${quorum} ${quorum === 1 ? 'is' : 'are'} needed`;
-  return svg('svg', { class: 'ring', viewBox: '0 0 100 100', role: 'img', 'aria-label': `${count} validators are online, ${needed}` },
+  return svg(
+    'svg',
+    {
+      class: 'ring',
+      viewBox: '0 0 100 100',
+      role: 'img',
+      'aria-label': `${count} validators are online, ${needed}`,
+    },
     segments,
     svg('text', { x: 50, y: 52, class: 'count' }, count),
-    svg('text', { x: 50, y: 64 }, needed));
+    svg('text', { x: 50, y: 64 }, needed),
+  );
 }
 
 /**
@@ -45,9 +53,18 @@ export function shareBar(shares) {
     end += Math.max(count, least);
     return svg('rect', { class: tone, x, width: end - x, height: 1 });
   });
-  return h('div', { class: 'shares' },
+  return h(
+    'div',
+    { class: 'shares' },
     svg('svg', { viewBox: `0 0 ${end} 1`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, segments),
-    h('ul', { class: 'chips' }, shown.map(({ label, count, tone }) => h('li', { class: `chip ${tone}` }, mark(), `${number(count)} ${label}`))));
+    h(
+      'ul',
+      { class: 'chips' },
+      shown.map(({ label, count, tone }) =>
+        h('li', { class: `chip ${tone}` }, mark(), `${number(count)} ${label}`),
+      ),
+    ),
+  );
 }
 
 /** Returns the smallest round number that is at least `value` and has a round half. @param {number} value */
@@ -61,7 +78,8 @@ function roundUp(value) {
 /** Returns the functions that turn a time and a value into percentages of a chart. @param {Axes} axes */
 function scales({ from, to, top }) {
   return {
-    x: (/** @type {number} */ time) => Number(((100 * (Math.min(Math.max(time, from), to) - from)) / (to - from)).toFixed(2)),
+    x: (/** @type {number} */ time) =>
+      Number(((100 * (Math.min(Math.max(time, from), to) - from)) / (to - from)).toFixed(2)),
     y: (/** @type {number} */ value) => Number((100 - (100 * value) / top).toFixed(2)),
   };
 }
@@ -75,28 +93,65 @@ function gridLine(y) {
 function frame(axes, ...content) {
   const { label, from, to, top, format } = axes;
   const { y } = scales(axes);
-  const tick = (/** @type {number} */ time) => (to - from > 2 * DAY_MS ? clock(time).slice(0, 10) : clock(time, 'minutes').slice(11));
-  return h('div', { class: 'chart' }, svg('svg', { role: 'img', 'aria-label': label },
-    [0, top / 2, top].map((value) => [gridLine(y(value)), svg('text', { x: -7, y: `${y(value)}%`, dy: 4, 'text-anchor': 'end' }, format(value))]),
-    ['start', 'middle', 'end'].map((anchor, index) =>
-      svg('text', { x: `${50 * index}%`, y: '100%', dy: 19, 'text-anchor': anchor }, tick(from + (index * (to - from)) / 2))),
-    ...content));
+  const tick = (/** @type {number} */ time) =>
+    to - from > 2 * DAY_MS ? clock(time).slice(0, 10) : clock(time, 'minutes').slice(11);
+  return h(
+    'div',
+    { class: 'chart' },
+    svg(
+      'svg',
+      { role: 'img', 'aria-label': label },
+      [0, top / 2, top].map((value) => [
+        gridLine(y(value)),
+        svg('text', { x: -7, y: `${y(value)}%`, dy: 4, 'text-anchor': 'end' }, format(value)),
+      ]),
+      ['start', 'middle', 'end'].map((anchor, index) =>
+        svg(
+          'text',
+          { x: `${50 * index}%`, y: '100%', dy: 19, 'text-anchor': anchor },
+          tick(from + (index * (to - from)) / 2),
+        ),
+      ),
+      ...content,
+    ),
+  );
 }
 
 /** Draws one bar for each interval. @param {string} label @param {{since: number, until: number, step_ms: number}} range @param {Point[]} bars */
 export function barChart(label, { since, until, step_ms }, bars) {
   const peak = bars.reduce((most, [, value]) => Math.max(most, value), 0);
-  const format = (/** @type {number} */ value) => (value >= 1e6 ? `${number(value / 1e6)}M` : value >= 1000 ? `${number(value / 1000)}k` : number(value));
+  const format = (/** @type {number} */ value) =>
+    value >= 1e6 ? `${number(value / 1e6)}M` : value >= 1000 ? `${number(value / 1000)}k` : number(value);
   // The newest interval has only begun, and gets its full width.
   const to = bars.reduce((end, [time]) => Math.max(end, time + step_ms), until);
-  const axes = { label: `${label}. The peak is ${number(peak)}.`, from: since, to, top: roundUp(peak), format };
+  const axes = {
+    label: `${label}. The peak is ${number(peak)}.`,
+    from: since,
+    to,
+    top: roundUp(peak),
+    format,
+  };
   const { x, y } = scales(axes);
-  return frame(axes, bars.filter(([, value]) => value > 0).map(([time, value]) => {
-    // A small count beside a large one must stay visible.
-    const edge = Math.min(y(value), 98.5);
-    return svg('rect', { class: 'count', x: `${x(time)}%`, width: `${0.85 * (x(time + step_ms) - x(time))}%`, y: `${edge}%`, height: `${100 - edge}%` },
-      svg('title', {}, `${clock(time)}: ${number(value)}`));
-  }));
+  return frame(
+    axes,
+    bars
+      .filter(([, value]) => value > 0)
+      .map(([time, value]) => {
+        // A small count beside a large one must stay visible.
+        const edge = Math.min(y(value), 98.5);
+        return svg(
+          'rect',
+          {
+            class: 'count',
+            x: `${x(time)}%`,
+            width: `${0.85 * (x(time + step_ms) - x(time))}%`,
+            y: `${edge}%`,
+            height: `${100 - edge}%`,
+          },
+          svg('title', {}, `${clock(time)}: ${number(value)}`),
+        );
+      }),
+  );
 }
 
 /**
@@ -110,12 +165,30 @@ export function barChart(label, { since, until, step_ms }, bars) {
  */
 export function scoreChart(axes, { past, forecast, dots, bands }) {
   const { x, y } = scales(axes);
-  const path = (/** @type {Point[]} */ run) => `M${run.map(([time, value]) => `${x(time)} ${y(value)}`).join('L')}`;
-  return frame(axes,
-    bands.filter(({ to }) => to > axes.from).map(({ from, to, kind, label }) =>
-      svg('rect', { class: `band ${kind}`, x: `${x(from)}%`, width: `${Math.max(x(to) - x(from), 0.3)}%`, height: '100%' }, svg('title', {}, label))),
-    svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' },
+  const path = (/** @type {Point[]} */ run) =>
+    `M${run.map(([time, value]) => `${x(time)} ${y(value)}`).join('L')}`;
+  return frame(
+    axes,
+    bands
+      .filter(({ to }) => to > axes.from)
+      .map(({ from, to, kind, label }) =>
+        svg(
+          'rect',
+          {
+            class: `band ${kind}`,
+            x: `${x(from)}%`,
+            width: `${Math.max(x(to) - x(from), 0.3)}%`,
+            height: '100%',
+          },
+          svg('title', {}, label),
+        ),
+      ),
+    svg(
+      'svg',
+      { viewBox: '0 0 100 100', preserveAspectRatio: 'none' },
       past.length > 0 && svg('path', { class: 'curve', d: path(past) }),
-      svg('path', { class: 'curve dashed', d: path(forecast) })),
-    dots.map(([time, value]) => svg('circle', { cx: `${x(time)}%`, cy: `${y(value)}%`, r: 4.5 })));
+      svg('path', { class: 'curve dashed', d: path(forecast) }),
+    ),
+    dots.map(([time, value]) => svg('circle', { cx: `${x(time)}%`, cy: `${y(value)}%`, r: 4.5 })),
+  );
 }

@@ -31,7 +31,9 @@ const KNOWN = new RegExp(`^(?:${TEMPLATES.join('|').replaceAll('{home}', HOME)})
 
 /** Returns a node's command with its Copy button, or a note if the command is unknown. @param {string} text */
 export function suggestedCommand(text) {
-  return typeof text === 'string' && KNOWN.test(text) ? command(text) : note('The node suggests an unknown command, which the console does not show.');
+  return typeof text === 'string' && KNOWN.test(text)
+    ? command(text)
+    : note('The node suggests an unknown command, which the console does not show.');
 }
 
 /** Between single quotes, every common shell takes these characters literally. */
@@ -39,8 +41,13 @@ const QUOTABLE = /^(?:[ -&(-[\]-~\p{L}\p{N}]|\\(?=\w))+$/u;
 
 /** Quotes each word that needs it, or refuses the command. @param {string[]} words */
 function shellCommand(...words) {
-  if (!words.every((word) => QUOTABLE.test(word))) return note('The console offers no command, because the subject has characters that are unsafe in a shell.');
-  return command(['cybermesh', ...words].map((word) => (/^[\w./:-][\w./:=-]*$/.test(word) ? word : `'${word}'`)).join(' '));
+  if (!words.every((word) => QUOTABLE.test(word)))
+    return note(
+      'The console offers no command, because the subject has characters that are unsafe in a shell.',
+    );
+  return command(
+    ['cybermesh', ...words].map((word) => (/^[\w./:-][\w./:=-]*$/.test(word) ? word : `'${word}'`)).join(' '),
+  );
 }
 
 /** Returns the last arguments of `cybermesh rule`. No value can become an option. @param {Pick<Rule, 'kind' | 'value' | 'scope'>} rule */
@@ -51,7 +58,14 @@ function target({ kind, value, scope }) {
 
 /** @param {Pick<Rule, 'kind' | 'value' | 'scope' | 'action'>} rule */
 export function liftCommand(rule) {
-  return shellCommand('rule', 'lift', `--action=${rule.action}`, '--reason', 'no longer needed', ...target(rule));
+  return shellCommand(
+    'rule',
+    'lift',
+    `--action=${rule.action}`,
+    '--reason',
+    'no longer needed',
+    ...target(rule),
+  );
 }
 
 /** Refutes the events behind a rule that a clause caused, and lifts it. @param {Pick<Rule, 'kind' | 'value' | 'scope'>} rule */
@@ -66,7 +80,13 @@ export function takeBackCommand(rule) {
  */
 export function approveCommand(rule, held, id) {
   const action = held?.startsWith('lift') ? 'lift' : rule.action;
-  return shellCommand('rule', 'approve', `--action=${action}`, ...(id ? [`--id=${id}`] : []), ...target(rule));
+  return shellCommand(
+    'rule',
+    'approve',
+    `--action=${action}`,
+    ...(id ? [`--id=${id}`] : []),
+    ...target(rule),
+  );
 }
 
 /** @param {string} policy */

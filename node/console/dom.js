@@ -11,7 +11,8 @@ const CLIPPED_MAX = 60;
 
 /** Replaces each invisible character with its code point. @param {string} text */
 export function printable(text) {
-  const name = (/** @type {string} */ one) => (one.codePointAt(0) ?? 0).toString(16).toUpperCase().padStart(4, '0');
+  const name = (/** @type {string} */ one) =>
+    (one.codePointAt(0) ?? 0).toString(16).toUpperCase().padStart(4, '0');
   return text.replace(INVISIBLE, (one) => `‹U+${name(one)}›`);
 }
 
@@ -84,7 +85,8 @@ export function replace(parent, ...content) {
  * @param {Element} parent @param {Content[]} content
  */
 export function patch(parent, ...content) {
-  const identity = (/** @type {Node} */ node) => `${node.nodeName} ${node instanceof Element ? node.getAttribute('data-key') : ''}`;
+  const identity = (/** @type {Node} */ node) =>
+    `${node.nodeName} ${node instanceof Element ? node.getAttribute('data-key') : ''}`;
   const unused = [...parent.childNodes];
   for (const fresh of toNodes(content)) {
     const index = unused.findIndex((old) => identity(old) === identity(fresh));

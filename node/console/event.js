@@ -20,17 +20,25 @@ import { refusalAsValue } from './view.js';
 /** The page shows the first 4,096 characters of a payload. The receipt has all of it. */
 const PAYLOAD_CHARS_MAX = 4096;
 /** The streams that `node/local/src/produce.rs` reserves. */
-const STREAMS = new Map([[2 ** 32 - 1, 'the stream for benchmarks'], [2 ** 32 - 2, 'the stream for requests of operators']]);
+const STREAMS = new Map([
+  [2 ** 32 - 1, 'the stream for benchmarks'],
+  [2 ** 32 - 2, 'the stream for requests of operators'],
+]);
 
 /** @param {ItemDetails} item @returns {Content} */
 function conclusion({ kind, event, details, outcome }) {
   const code = outcome.code;
   if (!event) return `This ${kind} item ended as ${code}.`;
   if (code === 'agent.applied') {
-    const deed = details?.acknowledgement ? `acknowledged the rules of height ${number(details.acknowledgement.height)}` : 'enrolled';
+    const deed = details?.acknowledgement
+      ? `acknowledged the rules of height ${number(details.acknowledgement.height)}`
+      : 'enrolled';
     return ['Agent ', quoted(event.entity_value), ` ${deed}.`];
   }
-  const name = [quoted(event.title || event.type), event.entity_value && [' about ', quoted(`${event.entity_kind} ${event.entity_value}`)]].flat();
+  const name = [
+    quoted(event.title || event.type),
+    event.entity_value && [' about ', quoted(`${event.entity_kind} ${event.entity_value}`)],
+  ].flat();
   if (!outcome.is_final) return ['One copy of ', name, ` was rejected: ${code}.`];
   return [name, outcome.applied ? ' was applied.' : ` was rejected: ${code}.`];
 }
@@ -39,47 +47,110 @@ function conclusion({ kind, event, details, outcome }) {
 function outcomeStep({ outcome, records }) {
   const rejected = !outcome.applied;
   const rejection = !outcome.is_final ? 'This copy was rejected' : 'Rejected';
-  return stepItem(rejected ? 'failed' : null, rejected ? rejection : 'Applied',
-    h('p', {}, h('code', {}, outcome.code), ': ', sentence(outcome.meaning ?? ''), rejected && outcome.remedy && ` ${outcome.remedy}`),
-    records.map(effect));
+  return stepItem(
+    rejected ? 'failed' : null,
+    rejected ? rejection : 'Applied',
+    h(
+      'p',
+      {},
+      h('code', {}, outcome.code),
+      ': ',
+      sentence(outcome.meaning ?? ''),
+      rejected && outcome.remedy && ` ${outcome.remedy}`,
+    ),
+    records.map(effect),
+  );
 }
 
 /** @param {Record} record */
 function effect({ score, rule, message }) {
   if (message) return h('p', {}, 'Denied by ', isolated(message));
-  if (score) return h('p', {}, 'The block published the score of ', subjectLink(score.kind, score.value, score.scope), `: ${percent(score.score_bp)}.`);
+  if (score)
+    return h(
+      'p',
+      {},
+      'The block published the score of ',
+      subjectLink(score.kind, score.value, score.scope),
+      `: ${percent(score.score_bp)}.`,
+    );
   if (!rule) return null;
   const verb = rule.lifted ? 'lifted' : 'made';
-  if (rule.action === 'suspend') return h('p', {}, `The block ${verb} a kill switch for ${scopeName(rule.scope)}.`);
-  return h('p', {}, `The block ${verb} a rule: ${rule.action} `, subjectLink(rule.kind, rule.value), ` for ${scopeName(rule.scope)}.`,
-    rule.origin === 'policy' && !rule.lifted && [' The cause is ', isolated(rule.reason), '.']);
+  if (rule.action === 'suspend')
+    return h('p', {}, `The block ${verb} a kill switch for ${scopeName(rule.scope)}.`);
+  return h(
+    'p',
+    {},
+    `The block ${verb} a rule: ${rule.action} `,
+    subjectLink(rule.kind, rule.value),
+    ` for ${scopeName(rule.scope)}.`,
+    rule.origin === 'policy' && !rule.lifted && [' The cause is ', isolated(rule.reason), '.'],
+  );
 }
 
 /** @param {Record[]} records */
 function recordsStep(records) {
-  if (records.length === 0) return stepItem('neutral', 'No outbound record', h('p', {}, 'The node reports no record of this item that you may read.'));
-  return stepItem(null, 'Outbound records',
-    records.map(({ topic, partition, seq }) => h('p', {}, `${topic}, partition ${partition}, number ${number(seq)}`)));
+  if (records.length === 0)
+    return stepItem(
+      'neutral',
+      'No outbound record',
+      h('p', {}, 'The node reports no record of this item that you may read.'),
+    );
+  return stepItem(
+    null,
+    'Outbound records',
+    records.map(({ topic, partition, seq }) =>
+      h('p', {}, `${topic}, partition ${partition}, number ${number(seq)}`),
+    ),
+  );
 }
 
 /** The chain records a time only for the first two steps. @param {ItemDetails} item @param {ReceiptReport | null} report */
 function timeline(item, report) {
   const { event, details, header } = item;
-  const time = (/** @type {string} */ at, /** @type {string} */ source) => h('p', { class: 'muted' }, h('span', { class: 'mono' }, clock(at, 'ms')), `, ${source}`);
+  const time = (/** @type {string} */ at, /** @type {string} */ source) =>
+    h('p', { class: 'muted' }, h('span', { class: 'mono' }, clock(at, 'ms')), `, ${source}`);
   const signers = report?.ok ? report.signers.filter((one) => one.signed).map((one) => one.name) : [];
-  const signer = item.outcome.code !== 'agent.applied' ? 'producer' : details?.acknowledgement ? 'agent with the key' : 'ticket';
-  return h('ol', { class: 'steps numbered' },
-    event && stepItem(null, [`Signed by the ${signer} `, lookedUp(item.producer_name || short(event.producer))],
-      details && h('p', {}, `The event is signed with ${listed(details.algorithms)}.`),
-      time(event.created_at, `by the clock of the ${signer === 'producer' ? signer : 'host'}`)),
-    stepItem(null, ['Ordered in ', blockLink(item.height, `block ${number(item.height)}`)],
-      h('p', {}, item.author && `${item.author} put the ${event ? 'event' : 'item'} into a batch. `, header && `${header.proposer} proposed the block in view ${number(header.view)}.`),
-      time(item.time, 'the time of the block')),
+  const signer =
+    item.outcome.code !== 'agent.applied'
+      ? 'producer'
+      : details?.acknowledgement
+        ? 'agent with the key'
+        : 'ticket';
+  return h(
+    'ol',
+    { class: 'steps numbered' },
+    event &&
+      stepItem(
+        null,
+        [`Signed by the ${signer} `, lookedUp(item.producer_name || short(event.producer))],
+        details && h('p', {}, `The event is signed with ${listed(details.algorithms)}.`),
+        time(event.created_at, `by the clock of the ${signer === 'producer' ? signer : 'host'}`),
+      ),
+    stepItem(
+      null,
+      ['Ordered in ', blockLink(item.height, `block ${number(item.height)}`)],
+      h(
+        'p',
+        {},
+        item.author && `${item.author} put the ${event ? 'event' : 'item'} into a batch. `,
+        header && `${header.proposer} proposed the block in view ${number(header.view)}.`,
+      ),
+      time(item.time, 'the time of the block'),
+    ),
     outcomeStep(item),
     report?.ok
-      ? stepItem(null, `Certified by ${signers.length} of ${plural(report.signers.length, 'validator')}`, h('p', {}, `${listed(signers)} signed the decision.`))
-      : stepItem('neutral', 'Certified', h('p', {}, 'The node reports a certificate, which this console cannot check.')),
-    recordsStep(item.records));
+      ? stepItem(
+          null,
+          `Certified by ${signers.length} of ${plural(report.signers.length, 'validator')}`,
+          h('p', {}, `${listed(signers)} signed the decision.`),
+        )
+      : stepItem(
+          'neutral',
+          'Certified',
+          h('p', {}, 'The node reports a certificate, which this console cannot check.'),
+        ),
+    recordsStep(item.records),
+  );
 }
 
 /** Says what a finding does now. The records of its block show only the changes at that time. @param {Event} event @param {Result<Subject> | ApiError} result */
@@ -92,12 +163,25 @@ function effectCard({ id, tenant }, result) {
   const finding = findings.find(({ event }) => event === id);
   const citing = rules.filter(({ rests_on }) => rests_on.includes(id));
   const score = [`the score of ${percent(score_bp)} for `, subjectLink(kind, value, tenant), '. '];
-  const share = finding ? `This finding weighs ${percent(finding.current_bp)} in ` : 'This event does not count in ';
-  return card('Effect',
+  const share = finding
+    ? `This finding weighs ${percent(finding.current_bp)} in `
+    : 'This event does not count in ';
+  return card(
+    'Effect',
     h('p', {}, share, score, citing.length === 0 && 'No rule in force cites this event.'),
-    citing.map((rule) => h('p', {}, `The ${rule.action} rule for ${scopeName(rule.scope)} rests on this event, and ends at ${clock(rule.expires_at, 'minutes')}.`)),
+    citing.map((rule) =>
+      h(
+        'p',
+        {},
+        `The ${rule.action} rule for ${scopeName(rule.scope)} rests on this event, and ends at ${clock(rule.expires_at, 'minutes')}.`,
+      ),
+    ),
     proven(result),
-    (finding || citing.some(({ cause }) => cause)) && [note('If the finding is wrong, mark it as a false positive:'), falsePositiveCommand(id)]);
+    (finding || citing.some(({ cause }) => cause)) && [
+      note('If the finding is wrong, mark it as a false positive:'),
+      falsePositiveCommand(id),
+    ],
+  );
 }
 
 /** @param {Event} event @param {ItemDetails['details']} details */
@@ -105,38 +189,73 @@ function content(event, details) {
   const text = (/** @type {string | null | undefined} */ value) => (value ? isolated(value) : null);
   const signed = details?.acknowledgement;
   const payload = details?.payload_text?.slice(0, PAYLOAD_CHARS_MAX);
-  const size = event.payload ? `${plural(atob(event.payload).length, 'byte')}${event.encryption ? `, encrypted for ${event.encryption.reader}` : ''}` : null;
+  const size = event.payload
+    ? `${plural(atob(event.payload).length, 'byte')}${event.encryption ? `, encrypted for ${event.encryption.reader}` : ''}`
+    : null;
   const lines = payload?.split('\n').map((line) => h('div', {}, isolated(line)));
-  const labels = Object.entries(event.labels ?? {}).map(([name, value]) => h('div', {}, `${name}: `, isolated(value)));
-  return card('Content', facts([
-    ['Subject', event.entity_value && subjectLink(event.entity_kind, event.entity_value)],
-    ['Type', text(event.type)],
-    ['Title', text(event.title)],
-    ['Migration', event.migration && `From version ${event.migration.from_version}. The service key ${short(event.migration.operator)} signed the labels and the payload; the producer did not.`],
-    ['Labels', labels.length ? labels : null],
-    ['Enforced height', signed && number(signed.height)],
-    ['Outputs', signed && isolated(signed.outputs.join(', ') || 'none')],
-    ['Failures', signed && (failures(signed) || 'none')],
-    ['Paused until', signed?.paused_until ? clock(signed.paused_until) : null],
-    ['Severity', !signed && severity(event.severity_id)],
-    ['Confidence', !signed && percent(event.confidence_bp)],
-    ['Tenant', text(event.tenant)],
-    ['Case', event.correlation_id && h('a', { href: href(['case', event.correlation_id]) }, isolated(event.correlation_id))],
-    ['Producer key', h('code', {}, event.producer)],
-    ['Position', [`number ${event.seq} in ${STREAMS.get(event.stream) ?? `stream ${event.stream}`}`, note('A key numbers its events in streams, so that a gap shows a lost event.')]],
-    ['Resource', text(event.resource)],
-    ['User', text(event.trace.user)],
-    ['Tenant user', text(event.trace.tenant_user)],
-    ['Device', text(event.trace.device)],
-    ['Device id', text(event.device_id)],
-    ['Trace', text(event.trace.traceparent)],
-    ['TLP', text(event.tlp)],
-    ['Clearance', event.clearance || null],
-    ['Layer', event.layer || null],
-    ['Custody', details?.custody.length ? details.custody.map((one) => h('p', {}, `${clock(one.at)}, key ${short(one.key)}: `, isolated(one.note))) : null],
-    ['Media type', text(event.content_type)],
-    ['Payload', size && [size, payload !== details?.payload_text && payload && ', shortened here', lines && h('div', { class: 'mono payload' }, lines)]],
-  ]));
+  const labels = Object.entries(event.labels ?? {}).map(([name, value]) =>
+    h('div', {}, `${name}: `, isolated(value)),
+  );
+  return card(
+    'Content',
+    facts([
+      ['Subject', event.entity_value && subjectLink(event.entity_kind, event.entity_value)],
+      ['Type', text(event.type)],
+      ['Title', text(event.title)],
+      [
+        'Migration',
+        event.migration &&
+          `From version ${event.migration.from_version}. The service key ${short(event.migration.operator)} signed the labels and the payload; the producer did not.`,
+      ],
+      ['Labels', labels.length ? labels : null],
+      ['Enforced height', signed && number(signed.height)],
+      ['Outputs', signed && isolated(signed.outputs.join(', ') || 'none')],
+      ['Failures', signed && (failures(signed) || 'none')],
+      ['Paused until', signed?.paused_until ? clock(signed.paused_until) : null],
+      ['Severity', !signed && severity(event.severity_id)],
+      ['Confidence', !signed && percent(event.confidence_bp)],
+      ['Tenant', text(event.tenant)],
+      [
+        'Case',
+        event.correlation_id &&
+          h('a', { href: href(['case', event.correlation_id]) }, isolated(event.correlation_id)),
+      ],
+      ['Producer key', h('code', {}, event.producer)],
+      [
+        'Position',
+        [
+          `number ${event.seq} in ${STREAMS.get(event.stream) ?? `stream ${event.stream}`}`,
+          note('A key numbers its events in streams, so that a gap shows a lost event.'),
+        ],
+      ],
+      ['Resource', text(event.resource)],
+      ['User', text(event.trace.user)],
+      ['Tenant user', text(event.trace.tenant_user)],
+      ['Device', text(event.trace.device)],
+      ['Device id', text(event.device_id)],
+      ['Trace', text(event.trace.traceparent)],
+      ['TLP', text(event.tlp)],
+      ['Clearance', event.clearance || null],
+      ['Layer', event.layer || null],
+      [
+        'Custody',
+        details?.custody.length
+          ? details.custody.map((one) =>
+              h('p', {}, `${clock(one.at)}, key ${short(one.key)}: `, isolated(one.note)),
+            )
+          : null,
+      ],
+      ['Media type', text(event.content_type)],
+      [
+        'Payload',
+        size && [
+          size,
+          payload !== details?.payload_text && payload && ', shortened here',
+          lines && h('div', { class: 'mono payload' }, lines),
+        ],
+      ],
+    ]),
+  );
 }
 
 /**
@@ -151,7 +270,8 @@ function experiment(chain, receipt, report, panel) {
     const again = chain.recheck(bytes);
     if (!again) return;
     replace(panel, proofPanel(again, chain.trust.proof === 'verified'));
-    const verdict = proofState(again, chain.trust.proof === 'verified') === 'verified' ? 'verified' : 'unverified';
+    const verdict =
+      proofState(again, chain.trust.proof === 'verified') === 'verified' ? 'verified' : 'unverified';
     replace(status, `${copy} is ${again.ok ? verdict : `unproven: ${again.code}`}.`);
     restore.disabled = bytes === receipt;
     // A disabled button loses the focus.
@@ -173,44 +293,89 @@ function experiment(chain, receipt, report, panel) {
 function proofCard(view, chain, id, result) {
   const { receipt, report } = result;
   const panel = h('div');
-  if (result.proof === 'failed' && report?.code !== result.failure.code) replace(panel, failedProof(result.failure));
-  else replace(panel, report ? proofPanel(report, chain.trust.proof === 'verified') : unchecked('this console cannot verify'));
+  if (result.proof === 'failed' && report?.code !== result.failure.code)
+    replace(panel, failedProof(result.failure));
+  else
+    replace(
+      panel,
+      report ? proofPanel(report, chain.trust.proof === 'verified') : unchecked('this console cannot verify'),
+    );
   if (!receipt) return card('Proof', panel);
   const file = URL.createObjectURL(new Blob([receipt], { type: 'application/octet-stream' }));
   view.signal.addEventListener('abort', () => URL.revokeObjectURL(file));
   const trial = report?.ok ? experiment(chain, receipt, report, panel) : null;
-  return card('Proof', panel,
-    h('div', { class: 'actions' }, h('a', { class: 'button primary', href: file, download: `${id.slice(0, 16)}.cmr` }, 'Save the receipt'), trial?.buttons),
+  return card(
+    'Proof',
+    panel,
+    h(
+      'div',
+      { class: 'actions' },
+      h('a', { class: 'button primary', href: file, download: `${id.slice(0, 16)}.cmr` }, 'Save the receipt'),
+      trial?.buttons,
+    ),
     trial?.status,
-    note('Check a saved receipt with ', h('code', {}, 'cybermesh verify receipt'),
-      ' or with the file that ', h('code', {}, 'cybermesh verify page'), ' writes.'));
+    note(
+      'Check a saved receipt with ',
+      h('code', {}, 'cybermesh verify receipt'),
+      ' or with the file that ',
+      h('code', {}, 'cybermesh verify page'),
+      ' writes.',
+    ),
+  );
 }
 
 /** @param {View} view */
 export function eventPage(view) {
   const id = parseHash(view.route.parts[0] ?? null);
   return view.run(async () => {
-    if (!id) return view.show(lead('This is not the id of an event.', h('p', {}, 'An id has 64 hexadecimal digits.')));
+    if (!id)
+      return view.show(
+        lead('This is not the id of an event.', h('p', {}, 'An id has 64 hexadecimal digits.')),
+      );
     const idLine = h('p', { class: 'mono muted' }, `event ${id}`);
     const chain = await view.chain();
     const result = await chain.event(id, view.signal).catch(refusalAsValue);
     if (result instanceof ApiError) {
       if (result.status !== 404 && result.status !== 410) throw result;
-      const others = h('p', {}, 'The same digits could name a ', h('a', { href: href(['subject', 'file', id]) }, 'file'), ' or a ',
-        h('a', { href: href(['subject', 'producer', id]) }, 'producer'), '.');
+      const others = h(
+        'p',
+        {},
+        'The same digits could name a ',
+        h('a', { href: href(['subject', 'file', id]) }, 'file'),
+        ' or a ',
+        h('a', { href: href(['subject', 'producer', id]) }, 'producer'),
+        '.',
+      );
       return view.show(lead('The node has no outcome for this event.', idLine), refusalBox(result), others);
     }
     const proof = proofCard(view, chain, id, result);
     if (result.proof === 'failed') return view.show(lead(failureSentence(result.failure), idLine), proof);
-    if (result.report?.ok && result.report.retired_epoch !== null) return view.show(lead(toned('warning', `${RETIRED_KEYS}.`), idLine), proof);
-    if (result.report && !result.report.ok) return view.show(lead(failureSentence(result.report.failure), idLine), proof);
+    if (result.report?.ok && result.report.retired_epoch !== null)
+      return view.show(lead(toned('warning', `${RETIRED_KEYS}.`), idLine), proof);
+    if (result.report && !result.report.ok)
+      return view.show(lead(failureSentence(result.report.failure), idLine), proof);
     const { event, outcome } = result.value;
     const hasScore = event && outcome.code === 'event.applied' && KINDS.includes(event.entity_kind);
     view.show(
       lead(conclusion(result.value), !outcome.is_final && h('p', {}, COPY_REJECTED), idLine),
-      hasScore && effectCard(event, await chain.score(event.entity_kind, event.entity_value, event.tenant, view.signal).catch(refusalAsValue)),
-      h('div', { class: 'columns' },
-        h('div', { class: 'stack' }, card('Timeline', timeline(result.value, result.report)), event && content(event, result.value.details)),
-        proof));
+      hasScore &&
+        effectCard(
+          event,
+          await chain
+            .score(event.entity_kind, event.entity_value, event.tenant, view.signal)
+            .catch(refusalAsValue),
+        ),
+      h(
+        'div',
+        { class: 'columns' },
+        h(
+          'div',
+          { class: 'stack' },
+          card('Timeline', timeline(result.value, result.report)),
+          event && content(event, result.value.details),
+        ),
+        proof,
+      ),
+    );
   });
 }

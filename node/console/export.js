@@ -11,13 +11,38 @@ import { clock, plural, severityName } from './format.js';
 const EVENTS_MAX = 10_000;
 /** A page may be empty, so an export also ends after 100 requests. */
 const PAGES_MAX = 100;
-const COLUMNS = ['time', 'producer', 'subject', 'severity', 'title', 'outcome', 'case', 'event', 'tenant', 'type', 'resource', 'labels', 'height'];
+const COLUMNS = [
+  'time',
+  'producer',
+  'subject',
+  'severity',
+  'title',
+  'outcome',
+  'case',
+  'event',
+  'tenant',
+  'type',
+  'resource',
+  'labels',
+  'height',
+];
 
 /** @param {ListedEvent} listed */
 function values({ id, event, outcome, time, height, producer_name }) {
   return [
-    time, producer_name, event && `${event.entity_kind} ${event.entity_value}`, event && severityName(event.severity_id),
-    event?.title || event?.type, outcome.code, event?.correlation_id, id, event?.tenant, event?.type, event?.resource, event?.labels, height,
+    time,
+    producer_name,
+    event && `${event.entity_kind} ${event.entity_value}`,
+    event && severityName(event.severity_id),
+    event?.title || event?.type,
+    outcome.code,
+    event?.correlation_id,
+    id,
+    event?.tenant,
+    event?.type,
+    event?.resource,
+    event?.labels,
+    height,
   ].map((value) => value ?? null);
 }
 
@@ -37,17 +62,33 @@ export async function exportEvents({ api, signal }, filter, format) {
   /** @type {EventList | undefined} */
   let page;
   let completeSince = null;
-  for (let pages = 0; pages < PAGES_MAX && rows.length < EVENTS_MAX && page?.next_page_token !== null; pages++) {
-    page = /** @type {EventList} */ (await api.json('/v1/events', { ...filter, page_token: page?.next_page_token, page_size: Math.min(1000, EVENTS_MAX - rows.length) }, signal));
+  for (
+    let pages = 0;
+    pages < PAGES_MAX && rows.length < EVENTS_MAX && page?.next_page_token !== null;
+    pages++
+  ) {
+    page = /** @type {EventList} */ (
+      await api.json(
+        '/v1/events',
+        { ...filter, page_token: page?.next_page_token, page_size: Math.min(1000, EVENTS_MAX - rows.length) },
+        signal,
+      )
+    );
     rows.push(...page.events);
     completeSince = page.as_of.complete_since ?? completeSince;
   }
-  const lines = format === 'csv'
-    ? [COLUMNS, ...rows.map((row) => values(row).map(csvCell))].map((cells) => `${cells.join(',')}\r\n`)
-    : rows.map((row) => `${JSON.stringify(row)}\n`);
+  const lines =
+    format === 'csv'
+      ? [COLUMNS, ...rows.map((row) => values(row).map(csvCell))].map((cells) => `${cells.join(',')}\r\n`)
+      : rows.map((row) => `${JSON.stringify(row)}\n`);
   const file = URL.createObjectURL(new Blob(lines, { type: 'application/octet-stream' }));
   signal.addEventListener('abort', () => URL.revokeObjectURL(file));
   h('a', { href: file, download: `events.${format}` }).click();
-  if (page?.next_page_token) return [`The file has only the newest ${plural(rows.length, 'event')}. `, h('code', {}, `cybermesh event list --all --output ${format}`), ' exports all.'];
+  if (page?.next_page_token)
+    return [
+      `The file has only the newest ${plural(rows.length, 'event')}. `,
+      h('code', {}, `cybermesh event list --all --output ${format}`),
+      ' exports all.',
+    ];
   return `The file has ${plural(rows.length, 'event')}, without proof.${completeSince === null ? '' : ` It is complete only since ${clock(completeSince)}.`}`;
 }

@@ -8,20 +8,40 @@ import { href } from './routes.js';
 
 /** @param {Field} field @param {string | null} value */
 function control([name, , hint], value) {
-  if (typeof hint === 'string') return h('input', { name, value, placeholder: hint, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' });
+  if (typeof hint === 'string')
+    return h('input', {
+      name,
+      value,
+      placeholder: hint,
+      autocomplete: 'off',
+      autocapitalize: 'off',
+      spellcheck: 'false',
+    });
   // A link may name a value that the choice lacks, and the form must not hide a filter.
   const choices = value && !hint.some(([known]) => known === value) ? [...hint, [value, value]] : hint;
-  return h('select', { name }, choices.map(([known, text]) => h('option', { value: known, selected: known === value ? '' : null }, text)));
+  return h(
+    'select',
+    { name },
+    choices.map(([known, text]) =>
+      h('option', { value: known, selected: known === value ? '' : null }, text),
+    ),
+  );
 }
 
 /** @param {Route} route @param {Field[]} fields @param {string} action The text of the button. */
 export function filterForm({ page, query }, fields, action) {
-  const form = h('form', { class: 'fields', 'aria-label': 'Filters' },
+  const form = h(
+    'form',
+    { class: 'fields', 'aria-label': 'Filters' },
     fields.map((field) => h('label', {}, field[1], control(field, query.get(field[0])))),
-    h('button', { class: 'primary' }, action));
+    h('button', { class: 'primary' }, action),
+  );
   form.addEventListener('submit', (event) => {
     event.preventDefault();
-    const fragment = href([page], Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()])));
+    const fragment = href(
+      [page],
+      Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()])),
+    );
     // An unchanged form loads the page again.
     if (fragment === location.hash) dispatchEvent(new HashChangeEvent('hashchange'));
     else location.hash = fragment;

@@ -17,7 +17,14 @@ const ROWS_MAX = 10;
 
 /** @param {RuleKey} a @param {RuleKey} b */
 export function isSameRule(a, b) {
-  return a.kind === b.kind && a.value === b.value && a.scope === b.scope && a.action === b.action && a.origin === b.origin && a.list === b.list;
+  return (
+    a.kind === b.kind &&
+    a.value === b.value &&
+    a.scope === b.scope &&
+    a.action === b.action &&
+    a.origin === b.origin &&
+    a.list === b.list
+  );
 }
 
 /** Joins each rule with its renewals, oldest period first. @param {RuleChange[]} changes Newest first. */
@@ -36,13 +43,36 @@ export function periods(changes) {
 
 /** Lists the pending rules that no later change has ended, each with its command. @param {RuleChange[]} changes Newest first. */
 export function pendingCard(changes) {
-  const isLast = (/** @type {RuleChange} */ pending) => changes.find((one) => one.held && isSameRule(one.rule, pending.rule)) === pending;
+  const isLast = (/** @type {RuleChange} */ pending) =>
+    changes.find((one) => one.held && isSameRule(one.rule, pending.rule)) === pending;
   const open = changes.filter((one) => one.change === 'proposed' && isLast(one)).slice(0, ROWS_MAX);
-  return open.length > 0 && card('Waiting for approval',
-    h('ul', { class: 'alerts' }, open.map((one) => h('li', {},
-      h('p', {}, actionCell(one.rule), ' ', subjectLink(one.rule.kind, one.rule.value, tenantOf(one.rule.scope), clipped), isolated(` for ${scopeName(one.rule.scope)} (${one.held}): `), reason({ ...one.rule, by: null })),
-      approveCommand(one.rule, one.held)))),
-    reportedList([h('code', {}, 'cybermesh rule list --pending'), ' proves all pending rules.']));
+  return (
+    open.length > 0 &&
+    card(
+      'Waiting for approval',
+      h(
+        'ul',
+        { class: 'alerts' },
+        open.map((one) =>
+          h(
+            'li',
+            {},
+            h(
+              'p',
+              {},
+              actionCell(one.rule),
+              ' ',
+              subjectLink(one.rule.kind, one.rule.value, tenantOf(one.rule.scope), clipped),
+              isolated(` for ${scopeName(one.rule.scope)} (${one.held}): `),
+              reason({ ...one.rule, by: null }),
+            ),
+            approveCommand(one.rule, one.held),
+          ),
+        ),
+      ),
+      reportedList([h('code', {}, 'cybermesh rule list --pending'), ' proves all pending rules.']),
+    )
+  );
 }
 
 /** Names the author of a change that no person has signed. @param {RuleChange} changed */
@@ -56,16 +86,29 @@ function author({ change, rule: { origin } }) {
 export function historyCard(history) {
   if (history instanceof ApiError) return card('History', refusalBox(history));
   const { changes, next_page_token: next } = history;
-  const rows = changes.slice(0, ROWS_MAX).map((one) => [
-    nowrap(clock(one.time)),
-    one.event ? eventLink(one.event, one.change) : one.change,
-    [actionCell(one.rule), ' ', isolated(scopeName(one.rule.scope)), one.rule.kind === 'cidr' && note(isolated(one.rule.value)), one.held && note(isolated(`pending: ${one.held}`))],
-    isolated(one.by ?? (one.change === 'expired' ? '' : `the ${author(one)}`)),
-    reason({ ...one.rule, by: null }),
-  ]);
-  return card('History',
-    rows.length > 0 ? table(['Time', 'Change', 'Rule', 'By', 'Reason'], rows) : h('p', {}, 'The node knows no change of a rule for this subject.'),
+  const rows = changes
+    .slice(0, ROWS_MAX)
+    .map((one) => [
+      nowrap(clock(one.time)),
+      one.event ? eventLink(one.event, one.change) : one.change,
+      [
+        actionCell(one.rule),
+        ' ',
+        isolated(scopeName(one.rule.scope)),
+        one.rule.kind === 'cidr' && note(isolated(one.rule.value)),
+        one.held && note(isolated(`pending: ${one.held}`)),
+      ],
+      isolated(one.by ?? (one.change === 'expired' ? '' : `the ${author(one)}`)),
+      reason({ ...one.rule, by: null }),
+    ]);
+  return card(
+    'History',
+    rows.length > 0
+      ? table(['Time', 'Change', 'Rule', 'By', 'Reason'], rows)
+      : h('p', {}, 'The node knows no change of a rule for this subject.'),
     partialNote(history),
-    (next || changes.length > ROWS_MAX) && note('These are the newest changes. ', h('code', {}, 'cybermesh rule history'), ' lists all.'),
-    reportedList(null));
+    (next || changes.length > ROWS_MAX) &&
+      note('These are the newest changes. ', h('code', {}, 'cybermesh rule history'), ' lists all.'),
+    reportedList(null),
+  );
 }

@@ -21,9 +21,20 @@ const APPLIED = ['event.applied', 'agent.applied', 'verdict.recorded'];
 export function foldInto(rows, item) {
   const { id, event, outcome } = item;
   const time_ms = msOf(item.time);
-  const key = JSON.stringify(event
-    ? [event.producer, event.tenant, event.type, event.title, event.entity_kind, event.entity_value, event.severity_id, outcome.number]
-    : [id, outcome.number]);
+  const key = JSON.stringify(
+    event
+      ? [
+          event.producer,
+          event.tenant,
+          event.type,
+          event.title,
+          event.entity_kind,
+          event.entity_value,
+          event.severity_id,
+          outcome.number,
+        ]
+      : [id, outcome.number],
+  );
   const { first_ms = time_ms, count = 0 } = rows.get(key) ?? {};
   rows.delete(key);
   rows.set(key, { newest: item, first_ms: Math.min(first_ms, time_ms), count: count + 1 });
@@ -33,7 +44,16 @@ export function foldInto(rows, item) {
 function countCell({ newest: { event, time }, first_ms, count }) {
   if (count === 1 || !event) return null;
   const { producer, tenant, type, entity_kind: kind, entity_value: value } = event;
-  const each = href(['search'], { since: String(first_ms), until: String(msOf(time) + 1), tenant, producer, type, kind: value && kind, value, fold: 'no' });
+  const each = href(['search'], {
+    since: String(first_ms),
+    until: String(msOf(time) + 1),
+    tenant,
+    producer,
+    type,
+    kind: value && kind,
+    value,
+    fold: 'no',
+  });
   return h('a', { href: each, title: `since ${clock(first_ms)}` }, nowrap(`${number(count)} times`));
 }
 
@@ -62,6 +82,12 @@ export function eventsTable(events, { fold = true } = {}) {
   /** @type {Map<string, Repeats>} */
   const folded = new Map();
   if (fold) for (const event of events.toReversed()) foldInto(folded, event);
-  const rows = fold ? [...folded.values()].reverse() : events.map((newest) => ({ newest, first_ms: msOf(newest.time), count: 1 }));
-  return h('div', { class: fold ? 'events' : 'events unfolded' }, tableAround(EVENT_COLUMNS, h('tbody', {}, rows.map(eventRow))));
+  const rows = fold
+    ? [...folded.values()].reverse()
+    : events.map((newest) => ({ newest, first_ms: msOf(newest.time), count: 1 }));
+  return h(
+    'div',
+    { class: fold ? 'events' : 'events unfolded' },
+    tableAround(EVENT_COLUMNS, h('tbody', {}, rows.map(eventRow))),
+  );
 }

@@ -23,7 +23,8 @@ export async function atOneHeight(read) {
     try {
       return await read();
     } catch (error) {
-      if (attempt === ATTEMPTS_MAX || !(error instanceof ApiError && error.code === 'api.pruned')) throw error;
+      if (attempt === ATTEMPTS_MAX || !(error instanceof ApiError && error.code === 'api.pruned'))
+        throw error;
     }
   }
 }
@@ -42,7 +43,11 @@ export async function fetchLists(api, verifier, { height, missing }, signal) {
     let rows = [];
     for (let from = null; ;) {
       /** @type {any} */
-      const reply = await api.json(`/v1/subtrees/${kind}/${encodeURIComponent(scope)}`, { height, from }, signal);
+      const reply = await api.json(
+        `/v1/subtrees/${kind}/${encodeURIComponent(scope)}`,
+        { height, from },
+        signal,
+      );
       rows = rows.concat(reply.rows);
       const next = verifier.call('next_page', { subtree, received: rows.length, reply });
       if (!next.ok || !next.value) return { subtree, entry: reply.entry, rows };
@@ -51,6 +56,7 @@ export async function fetchLists(api, verifier, { height, missing }, signal) {
   }
 
   const lists = [];
-  while (missing.length > 0) lists.push(...(await Promise.all(missing.splice(0, PARALLEL_MAX).map(fetchList))));
+  while (missing.length > 0)
+    lists.push(...(await Promise.all(missing.splice(0, PARALLEL_MAX).map(fetchList))));
   return lists;
 }

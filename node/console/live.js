@@ -27,19 +27,45 @@ const END_OF_HEIGHT = 4294967295;
 /** Returns the form of the filters, and a function that reads it as the query of the stream. @param {URLSearchParams} query */
 function filterForm(query) {
   const input = (/** @type {string} */ name, /** @type {string} */ placeholder) =>
-    h('input', { value: query.get(name), placeholder, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' });
-  const level = h('select', {}, h('option', { value: '' }, 'any'), SEVERITIES.slice(1).map((name, index) => h('option', { value: index + 1 }, name)));
+    h('input', {
+      value: query.get(name),
+      placeholder,
+      autocomplete: 'off',
+      autocapitalize: 'off',
+      spellcheck: 'false',
+    });
+  const level = h(
+    'select',
+    {},
+    h('option', { value: '' }, 'any'),
+    SEVERITIES.slice(1).map((name, index) => h('option', { value: index + 1 }, name)),
+  );
   level.value = query.get('severity') ?? '';
-  const [type, subject, correlation] = [input('type', 'any'), input('entity', 'any, or ip:203.0.113.66'), input('correlationId', 'any')];
-  const form = h('form', { class: 'fields', 'aria-label': 'Filters' },
-    h('label', {}, 'Severity, at least', level), h('label', {}, 'Type', type), h('label', {}, 'Subject', subject), h('label', {}, 'Case', correlation),
-    h('button', {}, 'Filter'));
+  const [type, subject, correlation] = [
+    input('type', 'any'),
+    input('entity', 'any, or ip:203.0.113.66'),
+    input('correlationId', 'any'),
+  ];
+  const form = h(
+    'form',
+    { class: 'fields', 'aria-label': 'Filters' },
+    h('label', {}, 'Severity, at least', level),
+    h('label', {}, 'Type', type),
+    h('label', {}, 'Subject', subject),
+    h('label', {}, 'Case', correlation),
+    h('button', {}, 'Filter'),
+  );
   const read = () => {
     const text = subject.value.trim();
     const { kind, value, certain } = guessSubject(text);
     const entity = text && (!certain && text.includes(':') ? text : `${kind}:${value}`);
     subject.value = entity;
-    return { severity: level.value, type: type.value.trim(), entity, correlationId: correlation.value.trim() };
+    return {
+      severity: level.value,
+      type: type.value.trim(),
+      entity,
+      correlationId: correlation.value.trim(),
+    };
   };
   return { form, read };
 }
@@ -91,14 +117,23 @@ class EventList {
   async #lookUp(kid) {
     if (this.#names.has(kid) || this.#names.size === ROWS_MAX) return;
     this.#names.set(kid, null);
-    this.#names.set(kid, await this.#view.chain().then((chain) => chain.name(kid, this.#view.signal)).catch(() => null));
+    this.#names.set(
+      kid,
+      await this.#view
+        .chain()
+        .then((chain) => chain.name(kid, this.#view.signal))
+        .catch(() => null),
+    );
     for (const repeats of this.#rows.values()) if (repeats.newest.event?.producer === kid) delete repeats.row;
     this.drawSoon();
   }
 
   /** @param {Repeats} repeats */
   #render({ newest, ...rest }) {
-    return eventRow({ ...rest, newest: { ...newest, producer_name: this.#names.get(newest.event?.producer ?? '') } });
+    return eventRow({
+      ...rest,
+      newest: { ...newest, producer_name: this.#names.get(newest.event?.producer ?? '') },
+    });
   }
 
   drawSoon() {
@@ -112,15 +147,24 @@ class EventList {
     // New rows would push the focused row off the screen and then out of the table.
     const focused = this.body.contains(document.activeElement);
     if (!this.paused && !focused) {
-      this.body.replaceChildren(...[...this.#rows.values()].reverse().map((repeats) => (repeats.row ??= this.#render(repeats))));
+      this.body.replaceChildren(
+        ...[...this.#rows.values()].reverse().map((repeats) => (repeats.row ??= this.#render(repeats))),
+      );
       this.#waiting = 0;
     }
-    patch(this.heading, `Live events${this.filtered ? ' that match' : ''}: ${number(this.#total)} received since ${clock(this.#since)}.`);
+    patch(
+      this.heading,
+      `Live events${this.filtered ? ' that match' : ''}: ${number(this.#total)} received since ${clock(this.#since)}.`,
+    );
     const arrived = `${plural(this.#waiting, 'new event')} arrived.`;
     let status = `The list is live, newest first. It folds repeated events, and keeps ${ROWS_MAX} rows.`;
     if (this.paused) status = `Paused: ${arrived}`;
     else if (focused) status = `The list stands still while it has the focus: ${arrived}`;
-    patch(this.status, status, this.skipped && ' The list and the count leave out events from the time when this tab was hidden.');
+    patch(
+      this.status,
+      status,
+      this.skipped && ' The list and the count leave out events from the time when this tab was hidden.',
+    );
   }
 }
 
@@ -144,19 +188,24 @@ async function follow(view, list, filters, signal) {
         after = `${Math.max(status.certified - RECENT_HEIGHTS, status.oldest_items - 1, 0)}-${END_OF_HEIGHT}`;
       }
       let open = false;
-      after = await view.api.stream('/v1/events/stream', { ...filters, proof: false }, {
-        signal: AbortSignal.any([signal, hidden.signal]),
-        after,
-        onMessage: ({ data }) => data.id && data.outcome && list.add(data),
-        onState: (error) => {
-          // The rows were current until the stream broke.
-          if (open) view.shownAt = Date.now();
-          open = !error;
-          if (error && !error.unreachable) patch(list.status, `${error.code}: ${error.meaning} ${error.remedy}`);
-          else list.draw();
-          view.report(error);
+      after = await view.api.stream(
+        '/v1/events/stream',
+        { ...filters, proof: false },
+        {
+          signal: AbortSignal.any([signal, hidden.signal]),
+          after,
+          onMessage: ({ data }) => data.id && data.outcome && list.add(data),
+          onState: (error) => {
+            // The rows were current until the stream broke.
+            if (open) view.shownAt = Date.now();
+            open = !error;
+            if (error && !error.unreachable)
+              patch(list.status, `${error.code}: ${error.meaning} ${error.remedy}`);
+            else list.draw();
+            view.report(error);
+          },
         },
-      });
+      );
     } finally {
       document.removeEventListener('visibilitychange', close);
     }
@@ -182,13 +231,16 @@ export async function livePage(view) {
     stream = new AbortController();
     problem.hidden = true;
     list.clear(Object.values(filters).some(Boolean));
-    follow(view, list, filters, AbortSignal.any([view.signal, stream.signal])).catch(refusalAsValue).then((error) => {
-      if (!error) return;
-      if (error.status === 403) throw error;
-      replace(problem, refusalBox(error));
-      problem.hidden = false;
-      patch(list.status, 'The stream has ended. Press Filter to start it again.');
-    }).catch((error) => view.fail(error));
+    follow(view, list, filters, AbortSignal.any([view.signal, stream.signal]))
+      .catch(refusalAsValue)
+      .then((error) => {
+        if (!error) return;
+        if (error.status === 403) throw error;
+        replace(problem, refusalBox(error));
+        problem.hidden = false;
+        patch(list.status, 'The stream has ended. Press Filter to start it again.');
+      })
+      .catch((error) => view.fail(error));
   }
 
   form.append(pause);
@@ -207,5 +259,13 @@ export async function livePage(view) {
   apply();
   view.show(
     lead(list.heading, reportedList()),
-    h('section', { class: 'card live events' }, form, problem, list.status, tableAround(EVENT_COLUMNS, list.body)));
+    h(
+      'section',
+      { class: 'card live events' },
+      form,
+      problem,
+      list.status,
+      tableAround(EVENT_COLUMNS, list.body),
+    ),
+  );
 }

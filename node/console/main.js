@@ -86,7 +86,8 @@ const state = {
   /** @type {Trust | null} */ trust: null,
   /** @type {Status | null} */ status: null,
   /** The hash in a start URL, if it differs from the pinned one. @type {string | null} */ linked: null,
-  /** The token in a start URL, if it differs from the token of this tab. @type {string | null} */ offered: null,
+  /** The token in a start URL, if it differs from the token of this tab. @type {string | null} */ offered:
+    null,
   /** True on the first page after a start URL has pinned its hash. */ pinnedByLink: false,
   /** True once the names of the node and of the client have been requested. */ named: false,
   /** The failure of the last load. @type {ApiError | null} */ error: null,
@@ -99,14 +100,17 @@ function chain() {
   const hash = pinned();
   const opening = openChain(api, hash, hash ? epochsOf(hash) : null);
   state.chain = opening;
-  opening.then(({ trust }) => {
-    if (state.chain !== opening) return;
-    state.trust = trust;
-    if (trust.failure) refuseNode();
-    else showNotices();
-  }, () => {
-    if (state.chain === opening) state.chain = null;
-  });
+  opening.then(
+    ({ trust }) => {
+      if (state.chain !== opening) return;
+      state.trust = trust;
+      if (trust.failure) refuseNode();
+      else showNotices();
+    },
+    () => {
+      if (state.chain === opening) state.chain = null;
+    },
+  );
   return opening;
 }
 
@@ -128,13 +132,20 @@ async function showNames() {
   ]);
   if (state.chain !== opening) return;
   replace(select('#node', HTMLElement), name && isolated(name));
-  replace(select('#principal', HTMLElement), identity && ['logged in as ', isolated(String(identity.principal)), ' · ', tenantsName(identity.tenants)]);
+  replace(
+    select('#principal', HTMLElement),
+    identity && ['logged in as ', isolated(String(identity.principal)), ' · ', tenantsName(identity.tenants)],
+  );
 }
 
 /** @param {string[]} tenants */
 function tenantsName(tenants) {
   if (tenants.includes('*')) return 'all tenants';
-  return h('bdi', { title: tenants.join(', ') }, tenants.length === 1 ? `tenant ${tenants[0]}` : plural(tenants.length, 'tenant'));
+  return h(
+    'bdi',
+    { title: tenants.join(', ') },
+    tenants.length === 1 ? `tenant ${tenants[0]}` : plural(tenants.length, 'tenant'),
+  );
 }
 
 /** Forgets the chain and every value that was checked against it. */
@@ -162,17 +173,28 @@ function showTrust() {
   const hash = pinned();
   /** @type {[string, string]} */
   let appearance = hash ? ['neutral', `genesis ${short(hash, 8)}`] : ['warning', 'no genesis hash pinned'];
-  if (state.trust?.failure) appearance = ['failed', state.trust.failure.code === 'genesis.other' ? 'different chain' : 'unproven'];
+  if (state.trust?.failure)
+    appearance = ['failed', state.trust.failure.code === 'genesis.other' ? 'different chain' : 'unproven'];
   else if (state.trust?.reason === 'no-verifier') appearance = ['warning', 'cannot verify'];
   else if (hash && state.trust?.proof === 'verified') appearance = ['ok', `pinned genesis ${short(hash, 8)}`];
   trustButton.className = `trust ${appearance[0]}`;
   patch(trustButton, mark(), appearance[1]);
-  patch(select('#pinned', HTMLElement), hash ? ['The pinned hash is ', h('code', {}, hash), '.'] : 'Until a hash is pinned, the console marks nothing as proven.');
+  patch(
+    select('#pinned', HTMLElement),
+    hash
+      ? ['The pinned hash is ', h('code', {}, hash), '.']
+      : 'Until a hash is pinned, the console marks nothing as proven.',
+  );
 }
 
 /** @param {'neutral' | 'warning' | 'failed'} tone @param {string} title @param {import('./dom.js').Content[]} content */
 function notice(tone, title, ...content) {
-  return h('div', { class: `notice ${tone}`, 'data-key': title }, h('p', {}, toned(tone, h('strong', {}, title))), ...content);
+  return h(
+    'div',
+    { class: `notice ${tone}`, 'data-key': title },
+    h('p', {}, toned(tone, h('strong', {}, title))),
+    ...content,
+  );
 }
 
 /** Returns the top of the form for a node whose genesis is refused. @param {Trust} trust @param {Failure} failure */
@@ -180,11 +202,37 @@ function foreignNode({ pinned: hash, node_genesis }, failure) {
   const isOther = failure.code === 'genesis.other';
   const code = (/** @type {string | null} */ text) => text && h('code', {}, text);
   return [
-    h('h1', {}, toned('failed', isOther ? 'This node belongs to a different chain.' : 'The genesis of this node is unproven.')),
-    h('div', { 'data-proof': 'failed', 'data-code': failure.code }, explanation(isOther ? { ...failure, detail: '', remedy: '' } : failure)),
-    facts([['Pinned hash', code(hash)], ['Hash of this node', code(node_genesis)], ['Hash of the link', state.linked !== node_genesis && code(state.linked)]]),
-    state.linked && h('p', {}, state.linked === node_genesis && 'The link names the hash of this node. ', 'Use its hash only if you trust the link.'),
-    state.linked && h('div', { class: 'actions' }, h('button', { type: 'button', 'data-action': 'adopt' }, "Use the link's hash")),
+    h(
+      'h1',
+      {},
+      toned(
+        'failed',
+        isOther ? 'This node belongs to a different chain.' : 'The genesis of this node is unproven.',
+      ),
+    ),
+    h(
+      'div',
+      { 'data-proof': 'failed', 'data-code': failure.code },
+      explanation(isOther ? { ...failure, detail: '', remedy: '' } : failure),
+    ),
+    facts([
+      ['Pinned hash', code(hash)],
+      ['Hash of this node', code(node_genesis)],
+      ['Hash of the link', state.linked !== node_genesis && code(state.linked)],
+    ]),
+    state.linked &&
+      h(
+        'p',
+        {},
+        state.linked === node_genesis && 'The link names the hash of this node. ',
+        'Use its hash only if you trust the link.',
+      ),
+    state.linked &&
+      h(
+        'div',
+        { class: 'actions' },
+        h('button', { type: 'button', 'data-action': 'adopt' }, "Use the link's hash"),
+      ),
   ];
 }
 
@@ -197,22 +245,66 @@ function showNotices() {
   select('#pinned', HTMLElement).hidden = !foreign.hidden;
   patch(foreign, trust?.failure && foreignNode(trust, trust.failure));
   if (trust?.failure) return patch(select('#notices', HTMLElement));
-  patch(select('#notices', HTMLElement),
-    state.pinnedByLink && notice('neutral', 'This link has pinned the genesis hash',
-      h('p', {}, h('code', {}, pinned()), '. Compare it with your own records.')),
-    error?.unreachable && shownAt !== null && notice('warning', 'The node does not answer.',
-      h('p', {}, `The grey values are from ${clock(shownAt)}. The console keeps trying. ${error.remedy}`)),
-    linked && notice('warning', 'The link names a different genesis hash.',
-      h('p', {}, 'The console keeps the pinned hash. The link names ', h('code', {}, linked), '. Change the hash only if you trust the link.'),
-      h('button', { type: 'button', 'data-action': 'adopt' }, "Use the link's hash")),
-    offered && notice('warning', 'The link contains a different token.',
-      h('p', {}, 'The console keeps the token of this tab. Change the token only if you trust the link.'),
-      h('button', { type: 'button', 'data-action': 'login' }, "Use the link's token")),
-    trust?.reason === 'no-verifier' && notice('warning', 'This console cannot verify.',
-      h('p', {}, 'The node was built without the verifier, or this browser has WebAssembly switched off. All values are reported by the node, without proof. ',
-        'A build with ', h('code', {}, 'make'), ' includes the verifier.')),
-    status?.state === 'halted' && notice('failed', 'This node has halted (node.halted).',
-      h('p', {}, isolated(sentence(status.reason)), ' Use another node, and read the log of this node for the cause.')));
+  patch(
+    select('#notices', HTMLElement),
+    state.pinnedByLink &&
+      notice(
+        'neutral',
+        'This link has pinned the genesis hash',
+        h('p', {}, h('code', {}, pinned()), '. Compare it with your own records.'),
+      ),
+    error?.unreachable &&
+      shownAt !== null &&
+      notice(
+        'warning',
+        'The node does not answer.',
+        h('p', {}, `The grey values are from ${clock(shownAt)}. The console keeps trying. ${error.remedy}`),
+      ),
+    linked &&
+      notice(
+        'warning',
+        'The link names a different genesis hash.',
+        h(
+          'p',
+          {},
+          'The console keeps the pinned hash. The link names ',
+          h('code', {}, linked),
+          '. Change the hash only if you trust the link.',
+        ),
+        h('button', { type: 'button', 'data-action': 'adopt' }, "Use the link's hash"),
+      ),
+    offered &&
+      notice(
+        'warning',
+        'The link contains a different token.',
+        h('p', {}, 'The console keeps the token of this tab. Change the token only if you trust the link.'),
+        h('button', { type: 'button', 'data-action': 'login' }, "Use the link's token"),
+      ),
+    trust?.reason === 'no-verifier' &&
+      notice(
+        'warning',
+        'This console cannot verify.',
+        h(
+          'p',
+          {},
+          'The node was built without the verifier, or this browser has WebAssembly switched off. All values are reported by the node, without proof. ',
+          'A build with ',
+          h('code', {}, 'make'),
+          ' includes the verifier.',
+        ),
+      ),
+    status?.state === 'halted' &&
+      notice(
+        'failed',
+        'This node has halted (node.halted).',
+        h(
+          'p',
+          {},
+          isolated(sentence(status.reason)),
+          ' Use another node, and read the log of this node for the cause.',
+        ),
+      ),
+  );
 }
 
 /** @param {boolean} open */
@@ -266,7 +358,8 @@ async function navigate() {
   state.open = { view, fragment: location.hash, leave };
   main.dataset.page = page ? route.page : 'unknown';
   main.setAttribute('aria-busy', 'true');
-  for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.getAttribute('href') === tab ? 'page' : null;
+  for (const link of document.querySelectorAll('nav a'))
+    link.ariaCurrent = link.getAttribute('href') === tab ? 'page' : null;
   if (shownAt === null) replace(select('#page', HTMLElement), h('p', { class: 'muted' }, 'Loading…'));
   if (previous && shownAt === null) {
     main.focus({ preventScroll: true });
@@ -277,7 +370,8 @@ async function navigate() {
   if (leave.signal.aborted) return;
   if (state.trust?.failure) refuseNode();
   else if (page) await page(view).catch((error) => view.fail(error));
-  else view.show(lead('This address names no page.', h('p', {}, h('a', { href: '#/' }, 'Open the overview'))));
+  else
+    view.show(lead('This address names no page.', h('p', {}, h('a', { href: '#/' }, 'Open the overview'))));
 }
 
 /** @param {HTMLFormElement} form @param {() => unknown} action */
@@ -297,7 +391,10 @@ function go(fragment) {
 /** @param {HTMLElement} button */
 async function copyCommand(button) {
   const text = button.previousElementSibling?.textContent ?? '';
-  button.textContent = await navigator.clipboard.writeText(text).then(() => 'Copied', () => 'Not copied');
+  button.textContent = await navigator.clipboard.writeText(text).then(
+    () => 'Copied',
+    () => 'Not copied',
+  );
 }
 
 /** @param {string | null} hash */
@@ -344,7 +441,9 @@ document.addEventListener('click', ({ target }) => {
 
 const themeField = select('#theme', HTMLSelectElement);
 document.documentElement.dataset.theme = themeField.value = theme.get() ?? 'system';
-themeField.addEventListener('change', () => theme.set((document.documentElement.dataset.theme = themeField.value)));
+themeField.addEventListener('change', () =>
+  theme.set((document.documentElement.dataset.theme = themeField.value)),
+);
 
 addEventListener('hashchange', () => {
   state.pinnedByLink = false;

@@ -51,23 +51,53 @@ export function tableRow(columns, cells, key = '') {
 
 /** @param {string[]} columns @param {HTMLTableSectionElement} body */
 export function tableAround(columns, body) {
-  return h('table', {}, h('thead', {}, h('tr', {}, columns.map((name) => h('th', { scope: 'col' }, name)))), body);
+  return h(
+    'table',
+    {},
+    h(
+      'thead',
+      {},
+      h(
+        'tr',
+        {},
+        columns.map((name) => h('th', { scope: 'col' }, name)),
+      ),
+    ),
+    body,
+  );
 }
 
 /** @param {string[]} columns @param {Content[][]} rows */
 export function table(columns, rows) {
-  return tableAround(columns, h('tbody', {}, rows.map((cells) => tableRow(columns, cells))));
+  return tableAround(
+    columns,
+    h(
+      'tbody',
+      {},
+      rows.map((cells) => tableRow(columns, cells)),
+    ),
+  );
 }
 
 /** Returns a list of labelled values, without the empty ones. @param {[string, Content][]} entries */
 export function facts(entries) {
   const filled = entries.filter(([, value]) => value || value === 0);
-  return h('dl', { class: 'facts' }, filled.map(([label, value]) => [h('dt', {}, label), h('dd', {}, value)]));
+  return h(
+    'dl',
+    { class: 'facts' },
+    filled.map(([label, value]) => [h('dt', {}, label), h('dd', {}, value)]),
+  );
 }
 
 /** Returns one entry of a list of the class `figures`. @param {string} label @param {Content} value @param {Content} remark */
 export function figure(label, value, remark) {
-  return h('div', {}, h('dt', {}, label), h('dd', { class: 'value' }, value), h('dd', { class: 'note' }, remark));
+  return h(
+    'div',
+    {},
+    h('dt', {}, label),
+    h('dd', { class: 'value' }, value),
+    h('dd', { class: 'note' }, remark),
+  );
 }
 
 /** Returns a shell command with a button that copies it. `main.js` handles the click. @param {string} text */
@@ -78,7 +108,13 @@ export function command(text) {
 
 /** Returns a message of the node or the verifier as a sentence, with its backticks as code. @param {string} text */
 export function prose(text) {
-  return h('bdi', {}, sentence(text).split(/`([^`]+)`/).map((part, index) => (index % 2 ? h('code', {}, part) : part)));
+  return h(
+    'bdi',
+    {},
+    sentence(text)
+      .split(/`([^`]+)`/)
+      .map((part, index) => (index % 2 ? h('code', {}, part) : part)),
+  );
 }
 
 /** Returns the code, the meaning, the detail and the remedy of a failure. @param {Failure} failure */
@@ -99,5 +135,9 @@ export function refusalBox(failure) {
 export function failedProof(failure) {
   // The notice above each page already explains another genesis.
   const shown = failure.code === 'genesis.other' ? { ...failure, detail: '', remedy: '' } : failure;
-  return h('div', { class: 'notice failed', 'data-proof': 'failed', 'data-code': failure.code }, explanation(shown));
+  return h(
+    'div',
+    { class: 'notice failed', 'data-proof': 'failed', 'data-code': failure.code },
+    explanation(shown),
+  );
 }

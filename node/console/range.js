@@ -19,7 +19,8 @@ function parseTime(text, now) {
   const [, count, unit = ''] = /^(\d+)([smhd])$/.exec(text) ?? [];
   if (count) return Math.max(now - Number(count) * (UNITS[unit] ?? NaN), 0);
   if (/^\d{1,15}$/.test(text)) return Number(text);
-  const [, day, time = '00:00', zone = 'Z'] = /^(\d{4}-\d\d-\d\d)(?:[ T]([\d:.]+)(?:(Z|[+-]\d\d:\d\d)| UTC)?)?$/.exec(text) ?? [];
+  const [, day, time = '00:00', zone = 'Z'] =
+    /^(\d{4}-\d\d-\d\d)(?:[ T]([\d:.]+)(?:(Z|[+-]\d\d:\d\d)| UTC)?)?$/.exec(text) ?? [];
   return day ? Date.parse(`${day}T${time}${zone}`) : NaN;
 }
 
@@ -38,8 +39,18 @@ export function timeRange(query, fallback = '24h') {
 /** Returns links to the same page for the usual spans. @param {Route} route @param {Range} range */
 export function rangeLinks({ page, parts, query }, range) {
   const link = (/** @type {string} */ since) => {
-    const look = since === range.name && !query.get('until') ? { class: 'button primary', 'aria-current': 'true' } : { class: 'button' };
-    return h('a', { ...look, href: href([page, ...parts], { ...Object.fromEntries(query), since, until: null, from: null }) }, since);
+    const look =
+      since === range.name && !query.get('until')
+        ? { class: 'button primary', 'aria-current': 'true' }
+        : { class: 'button' };
+    return h(
+      'a',
+      {
+        ...look,
+        href: href([page, ...parts], { ...Object.fromEntries(query), since, until: null, from: null }),
+      },
+      since,
+    );
   };
   return h('div', { class: 'actions', role: 'group', 'aria-label': 'Time range' }, SPANS.map(link));
 }

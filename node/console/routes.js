@@ -9,7 +9,18 @@ import { number, parseHash } from './format.js';
 /** @typedef {{page: string, parts: string[], query: URLSearchParams}} Route */
 
 /** The kinds of subjects that have a score. */
-export const KINDS = ['ip', 'cidr', 'host', 'user', 'service', 'process', 'file', 'device', 'producer', 'validator'];
+export const KINDS = [
+  'ip',
+  'cidr',
+  'host',
+  'user',
+  'service',
+  'process',
+  'file',
+  'device',
+  'producer',
+  'validator',
+];
 
 /** @param {string} fragment @returns {Route} */
 export function parseRoute(fragment) {
@@ -32,7 +43,9 @@ export function href(parts, query = {}) {
 export function subjectLink(kind, value, tenant = null, show = isolated) {
   const name = [show(kind), ' ', show(value)];
   if (kind === 'agent' && value) return h('a', { href: href(['agents'], { filter: value }) }, name);
-  return KINDS.includes(kind) && value ? h('a', { href: href(['subject', kind, value], { tenant }) }, name) : name;
+  return KINDS.includes(kind) && value
+    ? h('a', { href: href(['subject', kind, value], { tenant }) }, name)
+    : name;
 }
 
 /** Returns the tenant of a scope, or null for `*`. @param {string} scope */
@@ -59,7 +72,8 @@ export function guessSubject(text) {
   if (KINDS.includes(named)) return { kind: named, value: rest, certain: true };
   const address = /^(?:\d+(?:\.\d+){3}|[\da-f]*:[\da-f]*:[\da-f:.]*)(\/\d+)?$/i.exec(text);
   if (address) return { kind: address[1] ? 'cidr' : 'ip', value: text, certain: true };
-  if (/^(?:[\da-f]{40}|(?:[\da-f]{32}){1,4})$/i.test(text)) return { kind: 'file', value: text, certain: false };
+  if (/^(?:[\da-f]{40}|(?:[\da-f]{32}){1,4})$/i.test(text))
+    return { kind: 'file', value: text, certain: false };
   return { kind: /^[\w-]+(\.[\w-]+)+\.?$/.test(text) ? 'host' : 'user', value: text, certain: false };
 }
 
@@ -74,10 +88,13 @@ export async function search(api, text) {
   const { kind, value, certain } = guessSubject(text);
   if (certain) return href(['subject', kind, value]);
   const exists = (/** @type {Record<string, string>} */ query) =>
-    api.json('/v1/events', { ...query, page_size: 1 }).then((found) => found.events?.length > 0, (error) => {
-      if (error instanceof ApiError && (error.status === 400 || error.status === 403)) return false;
-      throw error;
-    });
+    api.json('/v1/events', { ...query, page_size: 1 }).then(
+      (found) => found.events?.length > 0,
+      (error) => {
+        if (error instanceof ApiError && (error.status === 400 || error.status === 403)) return false;
+        throw error;
+      },
+    );
   try {
     if (await exists({ correlation_id: text })) return href(['case', text]);
     for (const candidate of new Set([kind, 'user', 'host', 'service', 'process', 'device'])) {

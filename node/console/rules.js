@@ -15,9 +15,23 @@ export function rulesPage(view) {
     const { rules, kill_switches: switches } = result.value;
     const count = Number(result.value.total);
     view.show(
-      lead(`${count === 0 ? 'No rule is' : plural(count, 'rule is', 'rules are')} in force.`, h('p', {}, completeness(result)), proven(result)),
+      lead(
+        `${count === 0 ? 'No rule is' : plural(count, 'rule is', 'rules are')} in force.`,
+        h('p', {}, completeness(result)),
+        proven(result),
+      ),
       switchNotice(switches),
-      count > 0 && card(null, rulesTable(rules),
-        count > rules.length && note(`These are the newest ${plural(rules.length, 'rule')}. Search for a subject, or run `, h('code', {}, 'cybermesh rule list'), '.')));
+      count > 0 &&
+        card(
+          null,
+          rulesTable(rules),
+          count > rules.length &&
+            note(
+              `These are the newest ${plural(rules.length, 'rule')}. Search for a subject, or run `,
+              h('code', {}, 'cybermesh rule list'),
+              '.',
+            ),
+        ),
+    );
   });
 }

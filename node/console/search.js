@@ -28,7 +28,11 @@ const FIELDS = [
   ['value', 'Subject', 'any'],
   ['kind', 'Kind of subject', [ANY, ...KINDS.map((kind) => [kind, kind])]],
   ['producer', 'Producer', 'any'],
-  ['severity', 'Severity, at least', [ANY, ...SEVERITIES.slice(1).map((name, index) => [String(index + 1), name])]],
+  [
+    'severity',
+    'Severity, at least',
+    [ANY, ...SEVERITIES.slice(1).map((name, index) => [String(index + 1), name])],
+  ],
   ['type', 'Type', 'any'],
   ['label', 'Label', 'name=value'],
   ['outcome', 'Outcome', 'any'],
@@ -50,11 +54,19 @@ async function provenEvents(view, events, draw) {
   const chain = await view.chain();
   const checked = [];
   /** @type {Content} */
-  let badge = h('div', {}, h('span', { class: 'badge ok', 'data-proof': 'verified' }, mark(), 'each event below is proven'));
+  let badge = h(
+    'div',
+    {},
+    h('span', { class: 'badge ok', 'data-proof': 'verified' }, mark(), 'each event below is proven'),
+  );
   // A repeated event would count several times.
   for (const { id } of new Map(events.map((one) => [String(one.id).toLowerCase(), one])).values()) {
     const result = await chain.item(String(id), view.signal);
-    if (result.proof === 'failed') return [failedProof(result.failure), note('An event fails its proof, so the console shows none of this page.')];
+    if (result.proof === 'failed')
+      return [
+        failedProof(result.failure),
+        note('An event fails its proof, so the console shows none of this page.'),
+      ];
     checked.push(result.value);
     if (result.proof === 'unchecked') badge = proven(result);
   }
@@ -66,7 +78,10 @@ function resultsCard(view, filter, events) {
   const { route } = view;
   const fold = route.query.get('fold') !== 'no';
   const draw = (/** @type {ListedEvent[]} */ shown) => eventsTable(shown, { fold });
-  const [list, status] = [h('div', { class: 'stack' }, draw(events)), h('span', { class: 'muted', role: 'status' })];
+  const [list, status] = [
+    h('div', { class: 'stack' }, draw(events)),
+    h('span', { class: 'muted', role: 'status' }),
+  ];
   let isBusy = false;
   const button = (/** @type {string} */ text, /** @type {() => Promise<Content>} */ work) => {
     const element = h('button', { type: 'button' }, text);
@@ -83,14 +98,22 @@ function resultsCard(view, filter, events) {
     replace(list, await provenEvents(view, events, draw));
     return 'A proof covers an event, but not that the list is complete.';
   };
-  return card(null,
-    h('div', { class: 'actions' },
+  return card(
+    null,
+    h(
+      'div',
+      { class: 'actions' },
       button(`Verify ${plural(events.length, 'event')}`, verify),
       button('Export CSV', () => exportEvents(view, filter, 'csv')),
       button('Export JSON lines', () => exportEvents(view, filter, 'jsonl')),
-      linkButton(fold ? 'Show each event' : 'Fold repeated events', changed(route, { fold: fold ? 'no' : null })),
-      status),
-    list);
+      linkButton(
+        fold ? 'Show each event' : 'Fold repeated events',
+        changed(route, { fold: fold ? 'no' : null }),
+      ),
+      status,
+    ),
+    list,
+  );
 }
 
 /** @param {Counts} top @param {Range} range */
@@ -106,7 +129,18 @@ export function searchPage(view) {
   return view.run(async () => {
     const range = timeRange(route.query);
     const form = card(null, filterForm(route, FIELDS, 'Search'), range && rangeLinks(route, range));
-    if (!range) return view.show(lead('The time range is invalid.', h('p', {}, 'Write an age such as 24h, or a time such as 2027-01-31 14:00. The range must end after it begins.')), form);
+    if (!range)
+      return view.show(
+        lead(
+          'The time range is invalid.',
+          h(
+            'p',
+            {},
+            'Write an age such as 24h, or a time such as 2027-01-31 14:00. The range must end after it begins.',
+          ),
+        ),
+        form,
+      );
     const filter = filterOf(route.query, range);
     /** @type {EventList | ApiError} */
     const found = await api.json('/v1/events', { ...filter, page_token: from }, signal).catch(refusalAsValue);
@@ -120,12 +154,25 @@ export function searchPage(view) {
     view.show(
       lead(conclusion(top, range), partialNote(top), reportedList()),
       form,
-      top.groups.length > 1 && h('section', { class: 'card low' }, h('h2', {}, `Events in each ${duration(range.step_ms)}`),
-        barChart(`Events ${range.label}`, range, top.groups.map((group) => [Number(group.key), group.events]))),
+      top.groups.length > 1 &&
+        h(
+          'section',
+          { class: 'card low' },
+          h('h2', {}, `Events in each ${duration(range.step_ms)}`),
+          barChart(
+            `Events ${range.label}`,
+            range,
+            top.groups.map((group) => [Number(group.key), group.events]),
+          ),
+        ),
       events.length > 0 && resultsCard(view, filter, events),
       events.length === 0 && next && note('The node has searched only a part of the range so far.'),
-      h('div', { class: 'actions' },
+      h(
+        'div',
+        { class: 'actions' },
         from && linkButton('Newest events', changed(route, { from: null })),
-        next && linkButton('Older events', changed(route, { from: next }))));
+        next && linkButton('Older events', changed(route, { from: next })),
+      ),
+    );
   });
 }

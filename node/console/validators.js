@@ -41,7 +41,9 @@ function conclusion({ validators, quorum, present }) {
 
 /** Compares a validator's clock with the median of those that are online. @param {Validator} validator @param {Validator[]} all */
 function clockCell({ heartbeat }, all) {
-  const times = all.flatMap((one) => (one.present && one.heartbeat ? [one.heartbeat.time_ms] : [])).sort((a, b) => a - b);
+  const times = all
+    .flatMap((one) => (one.present && one.heartbeat ? [one.heartbeat.time_ms] : []))
+    .sort((a, b) => a - b);
   const median = times[Math.floor(times.length / 2)];
   if (!heartbeat || median === undefined) return 'unknown';
   const offsetMs = heartbeat.time_ms - median;
@@ -54,40 +56,63 @@ function clockCell({ heartbeat }, all) {
 function linkCell(link) {
   if (!link) return 'unknown';
   if (link.state === 'own') return 'this node';
-  if (link.state === 'linked') return link.round_trip_us === null ? 'linked' : `linked, ${duration(link.round_trip_us / 1000)}`;
+  if (link.state === 'linked')
+    return link.round_trip_us === null ? 'linked' : `linked, ${duration(link.round_trip_us / 1000)}`;
   return ['no link', link.error && [': ', isolated(link.error)]];
 }
 
 /** @param {Validator} validator @param {Validator[]} all @returns {Content[]} */
 function validatorCells(validator, all) {
   const { name, ed25519, present, heartbeat, failure, link } = validator;
-  const state = present === null ? 'unknown' : toned(present ? 'ok' : 'failed', present ? 'online' : 'missing');
+  const state =
+    present === null ? 'unknown' : toned(present ? 'ok' : 'failed', present ? 'online' : 'missing');
   let beat = /** @type {Content} */ (present === false && !heartbeat ? 'none' : 'unknown');
   if (heartbeat) beat = nowrap(clock(heartbeat.time_ms));
-  if (failure) beat = h('span', { 'data-proof': 'failed', 'data-code': failure.code, title: failure.meaning }, toned('failed', failure.code));
+  if (failure)
+    beat = h(
+      'span',
+      { 'data-proof': 'failed', 'data-code': failure.code, title: failure.meaning },
+      toned('failed', failure.code),
+    );
   const build = link?.build ? [isolated(link.build), note(isolated(`protocol ${link.supports}`))] : 'unknown';
-  return [h('strong', {}, isolated(name)), nowrap(state), beat, clockCell(validator, all), number(heartbeat?.height), linkCell(link), build, h('code', { title: ed25519 }, short(ed25519))];
+  return [
+    h('strong', {}, isolated(name)),
+    nowrap(state),
+    beat,
+    clockCell(validator, all),
+    number(heartbeat?.height),
+    linkCell(link),
+    build,
+    h('code', { title: ed25519 }, short(ed25519)),
+  ];
 }
 
 /** @param {Epoch} epoch */
 function change({ epoch, from_height, joined, left, new_keys }) {
   if (epoch === 0) return 'The genesis named the validators.';
   if (from_height === null) return 'unknown';
-  const part = (/** @type {string[]} */ names, /** @type {string} */ verb) => (names.length > 0 ? `${listed(names)} ${verb}. ` : '');
-  return part(joined, 'joined') + part(left, 'left') + part(new_keys, 'got new keys') || 'The members and their keys stayed.';
+  const part = (/** @type {string[]} */ names, /** @type {string} */ verb) =>
+    names.length > 0 ? `${listed(names)} ${verb}. ` : '';
+  return (
+    part(joined, 'joined') + part(left, 'left') + part(new_keys, 'got new keys') ||
+    'The members and their keys stayed.'
+  );
 }
 
 /** @param {Result<Epoch[]> | ApiError} result */
 function epochsTable(result) {
   if (result instanceof ApiError) return refusalBox(result);
   if (result.proof === 'failed') return failedProof(result.failure);
-  return table(['Epoch', 'From height', 'Protocol', 'Validators', 'Change'], result.value.map((one) => [
-    number(one.epoch),
-    one.from_height ? blockLink(one.from_height) : 'unknown',
-    one.protocol ?? 'unknown',
-    `${one.validators.length}, quorum ${one.quorum}`,
-    isolated(change(one)),
-  ]));
+  return table(
+    ['Epoch', 'From height', 'Protocol', 'Validators', 'Change'],
+    result.value.map((one) => [
+      number(one.epoch),
+      one.from_height ? blockLink(one.from_height) : 'unknown',
+      one.protocol ?? 'unknown',
+      `${one.validators.length}, quorum ${one.quorum}`,
+      isolated(change(one)),
+    ]),
+  );
 }
 
 /** @param {View} view */
@@ -100,12 +125,31 @@ export function validatorsPage(view) {
     const epochs = await chain.epochs(view.signal).catch(refusalAsValue);
     const set = result.value;
     const details = set.present === null ? whyUnknown(set) : absence(set);
-    const protocol = epochs instanceof ApiError || epochs.proof === 'failed' ? null : epochs.value[0]?.protocol;
+    const protocol =
+      epochs instanceof ApiError || epochs.proof === 'failed' ? null : epochs.value[0]?.protocol;
     view.show(
-      lead(toned(...conclusion(set)), h('p', {}, details, protocol ? ` Protocol version ${protocol} is active.` : '', ` The page shows the state at ${clock(readAt)}.`), proven(result)),
-      card('Validators',
-        table(['Name', 'State', 'Last heartbeat', 'Clock', 'Height', 'Link from here', 'Build', 'Ed25519 key'], set.validators.map((one) => validatorCells(one, set.validators))),
-        note('A validator counts if its signed heartbeat is at most 5 s older than the newest one. The links and builds are reported by the node, without proof.')),
-      card('Epochs', epochsTable(epochs)));
+      lead(
+        toned(...conclusion(set)),
+        h(
+          'p',
+          {},
+          details,
+          protocol ? ` Protocol version ${protocol} is active.` : '',
+          ` The page shows the state at ${clock(readAt)}.`,
+        ),
+        proven(result),
+      ),
+      card(
+        'Validators',
+        table(
+          ['Name', 'State', 'Last heartbeat', 'Clock', 'Height', 'Link from here', 'Build', 'Ed25519 key'],
+          set.validators.map((one) => validatorCells(one, set.validators)),
+        ),
+        note(
+          'A validator counts if its signed heartbeat is at most 5 s older than the newest one. The links and builds are reported by the node, without proof.',
+        ),
+      ),
+      card('Epochs', epochsTable(epochs)),
+    );
   });
 }

@@ -60,7 +60,14 @@ export class Verifier {
     // One byte above the limit suffices for the refusal.
     const answer = this.call('receipt', request, bytes.subarray(0, RECEIPT_BYTES_MAX + 1));
     if (answer.ok) return { ...answer.value, size: bytes.length };
-    return { ok: false, code: answer.failure.code, failure: answer.failure, size: bytes.length, steps: [], stages: [] };
+    return {
+      ok: false,
+      code: answer.failure.code,
+      failure: answer.failure,
+      size: bytes.length,
+      steps: [],
+      stages: [],
+    };
   }
 }
 

@@ -29,9 +29,18 @@ async function checkFile(verifier, file, genesis, memory) {
     // One byte above the limit suffices for the refusal.
     const bytes = new Uint8Array(await file.slice(0, RECEIPT_BYTES_MAX + 1).arrayBuffer());
     const report = { ...verifier.receipt(bytes, genesis, { memory }), size: file.size };
-    return { state: proofState(report, true), memory: report.ok ? report.memory_after : memory, card: card(file.name, proofPanel(report, true)) };
+    return {
+      state: proofState(report, true),
+      memory: report.ok ? report.memory_after : memory,
+      card: card(file.name, proofPanel(report, true)),
+    };
   } catch (error) {
-    const failure = { code: 'console.file', meaning: 'The browser cannot read the file.', detail: String(error), remedy: 'Choose the file again.' };
+    const failure = {
+      code: 'console.file',
+      meaning: 'The browser cannot read the file.',
+      detail: String(error),
+      remedy: 'Choose the file again.',
+    };
     return { state: 'unchecked', memory, card: card(file.name, refusalBox(failure)) };
   }
 }
@@ -39,10 +48,19 @@ async function checkFile(verifier, file, genesis, memory) {
 /** Returns the conclusion, which names the worst verdict. @param {string[]} states */
 function summary(states) {
   const worst = ['failed', 'unchecked'].find((state) => states.includes(state));
-  if (!worst) return toned('ok', states.length === 1 ? 'The receipt is verified.' : `All ${states.length} receipts are verified.`);
+  if (!worst)
+    return toned(
+      'ok',
+      states.length === 1 ? 'The receipt is verified.' : `All ${states.length} receipts are verified.`,
+    );
   const count = states.filter((state) => state === worst).length;
-  const files = states.length === 1 ? 'The file is' : `${count} of ${plural(states.length, 'file')} ${count === 1 ? 'is' : 'are'}`;
-  return worst === 'failed' ? toned('failed', `${files} unproven.`) : toned('warning', `${files} unverified.`);
+  const files =
+    states.length === 1
+      ? 'The file is'
+      : `${count} of ${plural(states.length, 'file')} ${count === 1 ? 'is' : 'are'}`;
+  return worst === 'failed'
+    ? toned('failed', `${files} unproven.`)
+    : toned('warning', `${files} unverified.`);
 }
 
 /** @param {Verifier} verifier */
@@ -65,7 +83,9 @@ async function checkFiles(verifier) {
     results.push(result);
   }
   const judged = results.slice(-files.length);
-  const limits = note('A receipt proves that the validators decided an event. It does not prove that the claim of the event is true.');
+  const limits = note(
+    'A receipt proves that the validators decided an event. It does not prove that the claim of the event is true.',
+  );
   conclude(summary(judged.map((one) => one.state)), [...judged.map((one) => one.card), limits]);
 }
 
@@ -91,7 +111,13 @@ function listen(verifier) {
 
 loadVerifier(bytesFromBase64(select('#module', HTMLScriptElement).text.trim())).then(listen, () => {
   hashField.disabled = fileField.disabled = true;
-  conclude(toned('failed', 'This page cannot verify.'), h('p', { class: 'notice failed', 'data-proof': 'unchecked' },
-    'The program was built without the verifier, or this browser has WebAssembly switched off. ',
-    'Build the program with make, or run cybermesh verify receipt.'));
+  conclude(
+    toned('failed', 'This page cannot verify.'),
+    h(
+      'p',
+      { class: 'notice failed', 'data-proof': 'unchecked' },
+      'The program was built without the verifier, or this browser has WebAssembly switched off. ',
+      'Build the program with make, or run cybermesh verify receipt.',
+    ),
+  );
 });

@@ -56,7 +56,8 @@ export class View {
     this.signal = signal;
     this.shownAt = shownAt;
     const timer = setInterval(() => {
-      for (const badge of this.#page.querySelectorAll('[data-decided]')) if (badge instanceof HTMLElement) showAge(badge);
+      for (const badge of this.#page.querySelectorAll('[data-decided]'))
+        if (badge instanceof HTMLElement) showAge(badge);
     }, AGE_MS);
     signal.addEventListener('abort', () => clearInterval(timer));
   }
@@ -81,7 +82,10 @@ export class View {
     if (!error) this.shownAt = Date.now();
     const prefix = this.#page.querySelector('[data-key=stale]');
     if (!error?.unreachable || this.shownAt === null) prefix?.remove();
-    else if (!prefix) this.#page.querySelector('h1')?.prepend(h('span', { 'data-key': 'stale' }, `At ${clock(this.shownAt)}: `));
+    else if (!prefix)
+      this.#page
+        .querySelector('h1')
+        ?.prepend(h('span', { 'data-key': 'stale' }, `At ${clock(this.shownAt)}: `));
     this.#frame.report(error, this.shownAt);
   }
 
@@ -91,7 +95,11 @@ export class View {
     if (this.signal.aborted) return error;
     if (!error.unreachable || this.shownAt === null) {
       this.shownAt = null;
-      patch(this.#page, lead(toned(error.status === 401 ? 'warning' : 'failed', refusalSentence(error))), refusalBox(error));
+      patch(
+        this.#page,
+        lead(toned(error.status === 401 ? 'warning' : 'failed', refusalSentence(error))),
+        refusalBox(error),
+      );
     }
     this.report(error);
     return error;
@@ -103,7 +111,10 @@ export class View {
    */
   async run(load, intervalMs) {
     while (!this.signal.aborted) {
-      const error = await load().then(() => null, (cause) => this.fail(cause));
+      const error = await load().then(
+        () => null,
+        (cause) => this.fail(cause),
+      );
       const transient = error && (error.unreachable || error.status === 429);
       if (error?.status === 401 || (intervalMs === undefined && !transient)) return;
       await new Promise((resolve) => setTimeout(resolve, intervalMs ?? RETRY_MS));

@@ -13,7 +13,12 @@ from cybermesh.messages import SIGNED_EVENT
 from cybermesh.protobuf import encode
 
 # The fields 1, 20, 21 and 26 of an event that no node admits today.
-TYPE, PAYLOAD, HASH, NEW = b"\x0a\x01\x1b", b"\xa2\x01\x01x", b"\xaa\x01\x20" + hashes.sha256(b"x"), b"\xd0\x01\x07"
+TYPE, PAYLOAD, HASH, NEW = (
+    b"\x0a\x01\x1b",
+    b"\xa2\x01\x01x",
+    b"\xaa\x01\x20" + hashes.sha256(b"x"),
+    b"\xd0\x01\x07",
+)
 WHOLE = TYPE, PAYLOAD, HASH, NEW
 BAD_FRAMINGS = {
     "the payload first": (PAYLOAD, TYPE, HASH),
@@ -42,7 +47,9 @@ def _receipt(chain: Chain, fields=WHOLE, outcome: int = 1) -> bytes:
     event_id = hashes.tagged(hashes.EVENT_ID, b"".join(field for field in fields if field[0] != PAYLOAD[0]))
     nonce = bytes(16)
     seal = hashes.tagged(hashes.SEAL, b"\0\1" + trees.leaf_hash(event_id + nonce))
-    decision, certificate = chain.decide(trees.leaf_hash(cbor.encode([0, 0, outcome, [1, [event_id, nonce, seal]]])))
+    decision, certificate = chain.decide(
+        trees.leaf_hash(cbor.encode([0, 0, outcome, [1, [event_id, nonce, seal]]]))
+    )
     leaf = [0, 0, outcome, [1, encode(SIGNED_EVENT, SIGNED_EVENT.new(event=b"".join(fields), nonce=nonce))]]
     return cbor.encode([1, chain.head, chain.epoch_changes, leaf, [], decision, [1, certificate]])
 
@@ -61,24 +68,47 @@ def _events():
     yield "a later event without its payload", (bare.item, bare.payload_left_out), (whole.item, True)
     yield "an unknown field is passed on", read_event(b"".join(WHOLE)).unknown_fields, NEW
     yield "a producer keeps today's rules", _refusal(decode_event, b"".join(WHOLE)), "event.field"
-    yield "a proof reads no trace", _refusal(verify_receipt, _receipt(chain, (b"\x72\x01\xff", HASH)), chain.id), None
+    yield (
+        "a proof reads no trace",
+        _refusal(verify_receipt, _receipt(chain, (b"\x72\x01\xff", HASH)), chain.id),
+        None,
+    )
     yield "an unknown outcome", verify_receipt(_receipt(chain, outcome=60_000), chain.id).outcome, "60000"
     for name, fields in BAD_FRAMINGS.items():
-        yield f"a certified event with {name}", _refusal(verify_receipt, _receipt(chain, fields), chain.id), "receipt.transaction"
+        yield (
+            f"a certified event with {name}",
+            _refusal(verify_receipt, _receipt(chain, fields), chain.id),
+            "receipt.transaction",
+        )
 
 
 def _epochs():
     chain = Chain()
     old = _receipt(chain)
-    for name, validators, retired in (("an upgrade", "first", False), ("a change of validators", "second", True)):
+    for name, validators, retired in (
+        ("an upgrade", "first", False),
+        ("a change of validators", "second", True),
+    ):
         chain.change_epoch(validators, 99)
         new = verify_receipt(_receipt(chain), chain.id)
-        yield f"receipts around {name}", (verify_receipt(old, chain.id, new.memory).retired, new.retired), (retired, False)
+        yield (
+            f"receipts around {name}",
+            (verify_receipt(old, chain.id, new.memory).retired, new.retired),
+            (retired, False),
+        )
 
 
 def _words():
     with tempfile.NamedTemporaryFile() as file, redirect_stdout(io.StringIO()) as printed:
         Path(file.name).write_bytes(cbor.encode([2]))
         exit_code = run_command(["verify-receipt", file.name, "--genesis", "00" * 32])
-    yield "an unknown format is unproven", (exit_code, "wire.version: unproven" in printed.getvalue()), (6, True)
-    yield "a refusal escapes its note", str(Refusal("record.field", "ë\x1b\n\u202e")), r"record.field: ë\x1b\n\u202e"
+    yield (
+        "an unknown format is unproven",
+        (exit_code, "wire.version: unproven" in printed.getvalue()),
+        (6, True),
+    )
+    yield (
+        "a refusal escapes its note",
+        str(Refusal("record.field", "ë\x1b\n\u202e")),
+        r"record.field: ë\x1b\n\u202e",
+    )

@@ -22,7 +22,17 @@ from cryptography.exceptions import InvalidSignature
 MODULES = """announced bundle cbor certificates consensus ed25519 epochs events event_rules genesis keys messages outbox
 protobuf receipt records schema state trees""".split()
 # These functions encode, sign, compute or pause a live consumer, and validate no input.
-SKIPPED = {"_head", "new", "of", "sign_bundle", "has_capacity", "mark_pending", "waits_below", "_decode", "_is_neutral"}
+SKIPPED = {
+    "_head",
+    "new",
+    "of",
+    "sign_bundle",
+    "has_capacity",
+    "mark_pending",
+    "waits_below",
+    "_decode",
+    "_is_neutral",
+}
 CHECK = re.compile(r"check|verify|^(as_code|learn)$")
 BOUNDED = {"Number", "Choice", "Blob", "Text", "ListOf"}
 # Wrong readings of the specification, by function: an expression and its replacement.
@@ -88,7 +98,9 @@ def _as_conjunction(node):
         return node
     terms = [node.left, *node.comparators]
     if len(node.ops) > 1:
-        return ast.BoolOp(ast.And(), [ast.Compare(a, [op], [b]) for a, op, b in zip(terms, node.ops, terms[1:])])
+        return ast.BoolOp(
+            ast.And(), [ast.Compare(a, [op], [b]) for a, op, b in zip(terms, node.ops, terms[1:])]
+        )
     for row, other in (terms, terms[::-1]):
         if isinstance(node.ops[0], ast.Eq) and isinstance(row, ast.Tuple):
             parts = [f"{ast.unparse(other)}[{at}] == {ast.unparse(one)}" for at, one in enumerate(row.elts)]

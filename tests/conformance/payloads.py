@@ -14,8 +14,13 @@ from cybermesh.event_json import event_from_fields
 from cybermesh.messages import EVENT
 from cybermesh.protobuf import encode
 
-PUBLISHED, SHARED = (json.loads(Path(__file__).with_name(f"{name}_vectors.json").read_text()) for name in ("hpke", "payload"))
-KEMS = {0x647A: (hpke.KEM.MLKEM768_X25519, private_key), 0x20: (hpke.KEM.X25519, X25519PrivateKey.from_private_bytes)}
+PUBLISHED, SHARED = (
+    json.loads(Path(__file__).with_name(f"{name}_vectors.json").read_text()) for name in ("hpke", "payload")
+)
+KEMS = {
+    0x647A: (hpke.KEM.MLKEM768_X25519, private_key),
+    0x20: (hpke.KEM.X25519, X25519PrivateKey.from_private_bytes),
+}
 AEADS = {2: hpke.AEAD.AES_256_GCM, 3: hpke.AEAD.CHACHA20_POLY1305}
 UNREADABLE = "payload.unreadable"
 
@@ -30,7 +35,9 @@ def failures():
 def _published():
     # The library takes no randomness, so it can only open a vector. Its public interface takes no associated data.
     for vector in PUBLISHED["vectors"]:
-        seed, enc, ct, info, aad, pt = (bytes.fromhex(vector[name]) for name in ("skRm", "enc", "ct", "info", "aad", "pt"))
+        seed, enc, ct, info, aad, pt = (
+            bytes.fromhex(vector[name]) for name in ("skRm", "enc", "ct", "info", "aad", "pt")
+        )
         kem, key_of = KEMS[vector["kem_id"]]
         suite = hpke.Suite(kem, hpke.KDF.HKDF_SHA256, AEADS[vector["aead_id"]])
         yield vector["source"], openssl.hpke._decrypt_with_aad(suite, enc + ct, key_of(seed), info, aad), pt
@@ -41,10 +48,18 @@ def _key_files():
         return _result(lambda: _keys(*arguments).decrypt(_encoded(SHARED["cases"][0])).hex())
 
     closed, open_text = SHARED["key_file"], SHARED["open_key_file"]
-    yield "a reader's file with its passphrase", opened(closed, SHARED["passphrase"]), SHARED["cases"][0]["plaintext"]
+    yield (
+        "a reader's file with its passphrase",
+        opened(closed, SHARED["passphrase"]),
+        SHARED["cases"][0]["plaintext"],
+    )
     yield "a reader's file with a wrong passphrase", opened(closed, "wrong"), "key_file.passphrase"
     yield "a reader's file without its passphrase", opened(closed), "key_file.passphrase"
-    yield "a reader's file with a changed period", opened(open_text.replace("period: 1", "period: 2", 1)), "key_file.format"
+    yield (
+        "a reader's file with a changed period",
+        opened(open_text.replace("period: 1", "period: 2", 1)),
+        "key_file.format",
+    )
     yield "half a reader's file", opened(open_text[: len(open_text) // 2]), "key_file.format"
     yield "a reader's file that others can read", opened(open_text, None, 0o640), "key_file.mode"
 
@@ -53,15 +68,28 @@ def _payloads():
     keys = _keys(SHARED["open_key_file"])
 
     def opened(case: dict):
-        return _result(lambda: keys.decrypt(_encoded(case), bytes.fromhex(case["person_secret"]) or None).hex())
+        return _result(
+            lambda: keys.decrypt(_encoded(case), bytes.fromhex(case["person_secret"]) or None).hex()
+        )
 
     for case in SHARED["cases"]:
         yield f"payload: {case['name']}", opened(case), case["plaintext"]
-        changes = {name: _flipped(case[name]) for name in ("payload", "encapsulation", "recipient", "producer")}
-        changes |= {"network": "other", "tenant": "other", "stream": case["stream"] + 1, "seq": case["seq"] + 1}
+        changes = {
+            name: _flipped(case[name]) for name in ("payload", "encapsulation", "recipient", "producer")
+        }
+        changes |= {
+            "network": "other",
+            "tenant": "other",
+            "stream": case["stream"] + 1,
+            "seq": case["seq"] + 1,
+        }
         if case["person"]:
             changes["person_secret"] = _flipped(case["person_secret"])
-            yield f"payload: {case['name']}, without the secret", opened(case | {"person_secret": ""}), "payload.erased"
+            yield (
+                f"payload: {case['name']}, without the secret",
+                opened(case | {"person_secret": ""}),
+                "payload.erased",
+            )
         else:
             claimed = {"person": "p-" + "0" * 24, "person_secret": "00" * 32}
             yield f"payload: {case['name']}, with a claimed person", opened(case | claimed), UNREADABLE
@@ -72,14 +100,29 @@ def _payloads():
 def _fresh():
     keys, (first, second) = _keys(SHARED["open_key_file"]), SHARED["periods"]
     event, other = (_event(SHARED["cases"][0] | {"payload": ""}, None) for _ in range(2))
-    yield "a clear payload", keys.decrypt(encode(EVENT, _event(SHARED["cases"][0] | {"payload": "01"}, None))), b"\1"
+    yield (
+        "a clear payload",
+        keys.decrypt(encode(EVENT, _event(SHARED["cases"][0] | {"payload": "01"}, None))),
+        b"\1",
+    )
     encrypt("soc", bytes.fromhex(first["key"]), b"", event)
     encrypt("soc", bytes.fromhex(second["key"]), b"", other)
-    yield "an empty payload of this kit", [keys.decrypt(encode(EVENT, one)) for one in (event, other)], [b"", b""]
+    yield (
+        "an empty payload of this kit",
+        [keys.decrypt(encode(EVENT, one)) for one in (event, other)],
+        [b"", b""],
+    )
     event.encryption.recipient = other.encryption.recipient
     yield "the key of another period", _result(lambda: keys.decrypt(encode(EVENT, event))), UNREADABLE
-    for half, key in (("ML-KEM", "ff" * 1184 + first["key"][-64:]), ("X25519", first["key"][:-64] + "00" * 32)):
-        yield f"an invalid key of {half}", _result(lambda: encrypt("soc", bytes.fromhex(key), b"", event)), "reader.no_key"
+    for half, key in (
+        ("ML-KEM", "ff" * 1184 + first["key"][-64:]),
+        ("X25519", first["key"][:-64] + "00" * 32),
+    ):
+        yield (
+            f"an invalid key of {half}",
+            _result(lambda: encrypt("soc", bytes.fromhex(key), b"", event)),
+            "reader.no_key",
+        )
 
 
 def _keys(text: str, passphrase: str | None = None, mode: int = 0o600) -> ReaderKeys:
@@ -92,7 +135,9 @@ def _keys(text: str, passphrase: str | None = None, mode: int = 0o600) -> Reader
 def _event(case: dict, encryption: dict | None):
     fields = {name: case[name] for name in ("network", "tenant", "stream", "seq")}
     fields |= {"type": "A.B.v1", "entity_kind": "host", "entity_value": "web"}
-    fields |= ({"payload_hex": case["payload"]} if case["payload"] else {}) | ({"encryption": encryption} if encryption else {})
+    fields |= ({"payload_hex": case["payload"]} if case["payload"] else {}) | (
+        {"encryption": encryption} if encryption else {}
+    )
     return event_from_fields(fields, bytes.fromhex(case["producer"]))
 
 

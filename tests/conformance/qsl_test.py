@@ -24,15 +24,39 @@ TYPES = [f"Payment.{action}.v1" for action in ("Initiated", "Authorized", "Settl
 TYPES += [f"Workflow.{action}.v1" for action in ("Started", "Completed", "Failed", "StatusUpdated", "Error")]
 
 CANONICAL = [
-    ("white space and order", ' { "b" : [ true , null ] ,\n"a" : { "z":false, "":{} } } ', '{"a":{"":{},"z":false},"b":[true,null]}'),
-    ("keys in UTF-16 order", r'{"\ufb33":1,"\ud83d\ude00":2,"\u20ac":3,"\r":4,"1":5}', '{"\\r":4,"1":5,"\u20ac":3,"\U0001f600":2,"\ufb33":1}'),
-    ("escapes", r'"\u20ac\u000F\u000aA\u0022\u005c\/\b\f\t\u007f\u2028"', '"\u20ac\\u000f\\nA\\"\\\\/\\b\\f\\t\x7f\u2028"'),
-    ("numbers of RFC 8785", "[333333333.33333329,4.50,2e-3,0.000000000000000000000000001]", "[333333333.3333333,4.5,0.002,1e-27]"),
+    (
+        "white space and order",
+        ' { "b" : [ true , null ] ,\n"a" : { "z":false, "":{} } } ',
+        '{"a":{"":{},"z":false},"b":[true,null]}',
+    ),
+    (
+        "keys in UTF-16 order",
+        r'{"\ufb33":1,"\ud83d\ude00":2,"\u20ac":3,"\r":4,"1":5}',
+        '{"\\r":4,"1":5,"\u20ac":3,"\U0001f600":2,"\ufb33":1}',
+    ),
+    (
+        "escapes",
+        r'"\u20ac\u000F\u000aA\u0022\u005c\/\b\f\t\u007f\u2028"',
+        '"\u20ac\\u000f\\nA\\"\\\\/\\b\\f\\t\x7f\u2028"',
+    ),
+    (
+        "numbers of RFC 8785",
+        "[333333333.33333329,4.50,2e-3,0.000000000000000000000000001]",
+        "[333333333.3333333,4.5,0.002,1e-27]",
+    ),
     ("whole doubles", "[1.0,1E3,-0,-0.0,1e15,1e-400]", "[1,1000,0,0,1000000000000000,0]"),
-    ("small doubles", "[1e-6,9.999999999999997e-7,-1.5e-7,0.00001234,5e-324]", "[0.000001,9.999999999999997e-7,-1.5e-7,0.00001234,5e-324]"),
+    (
+        "small doubles",
+        "[1e-6,9.999999999999997e-7,-1.5e-7,0.00001234,5e-324]",
+        "[0.000001,9.999999999999997e-7,-1.5e-7,0.00001234,5e-324]",
+    ),
     ("tie between two shortest forms", "1424953923781206.25", "1424953923781206.2"),
     ("2^53", "[9007199254740992,-9007199254740992]", "[9007199254740992,-9007199254740992]"),
-    ("key that serde reserves", '{"$serde_json::private::RawValue":"1"}', '{"$serde_json::private::RawValue":"1"}'),
+    (
+        "key that serde reserves",
+        '{"$serde_json::private::RawValue":"1"}',
+        '{"$serde_json::private::RawValue":"1"}',
+    ),
     ("32 levels", "[" * 32 + "]" * 32, "[" * 32 + "]" * 32),
     ("33 levels", "[" * 32 + "{}" + "]" * 32, "qsl.depth"),
     ("2,000 levels", "[" * 2000, "qsl.depth"),
@@ -56,8 +80,18 @@ def record(number: int, event_type: str, payload: str, **changes) -> dict:
     """Returns the fields of a record that the envelope reads."""
     entity = event_type.split(".")[0].lower()
     service = {"payment": "paymentgateway", "workflow": "orchestration"}[entity]
-    trace = {"correlation_id": f"case-{number}", "user": "alice", "tenant_user": "acme-eu", "device": "phone-1"}
-    event = {"type": event_type, "tenant": "acme", "resource": f"urn:qsl:{service}:{entity}:{number}", "trace": trace}
+    trace = {
+        "correlation_id": f"case-{number}",
+        "user": "alice",
+        "tenant_user": "acme-eu",
+        "device": "phone-1",
+    }
+    event = {
+        "type": event_type,
+        "tenant": "acme",
+        "resource": f"urn:qsl:{service}:{entity}:{number}",
+        "trace": trace,
+    }
     event |= {"encrypted": False, "payload": base64.b64encode(payload.encode()).decode()}
     return {"record_id": f"7-{number}", "event": event | changes}
 
@@ -65,7 +99,9 @@ def record(number: int, event_type: str, payload: str, **changes) -> dict:
 def unsigned(envelope: dict) -> tuple:
     """Returns an envelope with the word SIGNATURE instead of its signature, and that signature."""
     signed, signature = envelope["detail"]["sig_compact"].rsplit(".", 1)
-    return envelope | {"detail": envelope["detail"] | {"sig_compact": signed + ".SIGNATURE"}}, qsl.decode(signature)
+    return envelope | {"detail": envelope["detail"] | {"sig_compact": signed + ".SIGNATURE"}}, qsl.decode(
+        signature
+    )
 
 
 def records() -> list:
@@ -86,7 +122,10 @@ def records() -> list:
         ("encrypted", record(0, first, "{}", encrypted=True)),
         ("no event", {"record_id": "7-0"}),
     ]
-    cases = [{"name": name, "record": one, "envelope": unsigned(qsl.envelope(KEYS, one, NOW_MS))[0]} for name, one in good]
+    cases = [
+        {"name": name, "record": one, "envelope": unsigned(qsl.envelope(KEYS, one, NOW_MS))[0]}
+        for name, one in good
+    ]
     return cases + [{"name": name, "record": one, "envelope": None} for name, one in bad]
 
 
@@ -115,7 +154,12 @@ def messages(round_3_sign) -> list:
     add("ts 6 minutes late", "qsl.time_skew", text, signature, -6 * MINUTE_MS)
     add("changed detailCore", "qsl.payload_mismatch", *signed('{"amount":2}'))
     add("payload that is not canonical", "qsl.payload_mismatch", *signed(payload='{"amount": 1}'))
-    add("changed detailCore and payload", "qsl.signature", signed('{"amount":2}', '{"amount":2}')[0], signature)
+    add(
+        "changed detailCore and payload",
+        "qsl.signature",
+        signed('{"amount":2}', '{"amount":2}')[0],
+        signature,
+    )
     add("changed ts", "qsl.signature", signed(ts="2025-09-03T10:00:01Z")[0], signature)
     add("empty signature", "qsl.signature", text, b"")
     add("round-3 Dilithium2", "qsl.signature", *signed(kid="round-3", sign=round_3_sign))
@@ -181,7 +225,11 @@ def main() -> int:
     if sys.argv[1:] == ["--write"]:
         write()
     found = list(results(json.loads(FILE.read_text(encoding="utf-8"))))
-    failures = [f"{name}: expected {expected}, found {answer}" for name, expected, answer in found if expected != answer]
+    failures = [
+        f"{name}: expected {expected}, found {answer}"
+        for name, expected, answer in found
+        if expected != answer
+    ]
     print(*failures, f"{len(found) - len(failures)} passed, {len(failures)} failed", sep="\n")
     return 1 if failures or not found else 0
 

@@ -42,7 +42,9 @@ def failure(suite, case):
 def main() -> int:
     """Runs all mutants and returns the exit code."""
     # The arithmetic has no switches, so all mutants can share its results.
-    ed25519._combine, ed25519._decode, mldsa.is_valid = map(cache, (ed25519._combine, ed25519._decode, mldsa.is_valid))
+    ed25519._combine, ed25519._decode, mldsa.is_valid = map(
+        cache, (ed25519._combine, ed25519._decode, mldsa.is_valid)
+    )
     problems = [f"no such function: {name}" for name in MISTAKES]
     reaching = defaultdict(list)
     for suite, case in cases():

@@ -69,7 +69,10 @@ def failures():
     left, right = trees.leaf_hash(b"left"), trees.leaf_hash(b"right")
     root = trees.node_hash(left, right)
     yield "an empty leaf hash and root", _wrong_length(trees.verify_inclusion, b"", 0, 1, [], b"")
-    yield "an empty leaf hash, a long step", _wrong_length(trees.verify_inclusion, b"", 0, 2, [left + right], root)
+    yield (
+        "an empty leaf hash, a long step",
+        _wrong_length(trees.verify_inclusion, b"", 0, 2, [left + right], root),
+    )
 
 
 def _wrong_length(check, *arguments):
@@ -87,7 +90,9 @@ class _DisconnectingNode(BaseHTTPRequestHandler):
         self.send_response(200)
         self.end_headers()
         last = int(self.headers.get("Last-Event-ID", "0-0").removesuffix("-0"))
-        whole, half = (f'id: {last + more}-0\nevent: event\ndata: {{"n": {last + more}}}\n' for more in (1, 2))
+        whole, half = (
+            f'id: {last + more}-0\nevent: event\ndata: {{"n": {last + more}}}\n' for more in (1, 2)
+        )
         self.wfile.write(f": alive\n\n{whole}\n{half}".encode())
 
     def log_message(self, *_):
@@ -169,7 +174,9 @@ def _next_node(answers: list, expected: tuple):
         except (HTTPError, ValueError) as error:
             received.append(getattr(error, "code", error))
         node.shutdown()
-    return None if (asked, received) == expected else f"the client resumed from {asked} and yielded {received}"
+    return (
+        None if (asked, received) == expected else f"the client resumed from {asked} and yielded {received}"
+    )
 
 
 def _rfc_8032(secret: bytes, key: bytes, message: bytes, signature: bytes):
@@ -199,7 +206,10 @@ def _against_library(seed: bytes):
 
 
 def _both_rules(key: bytes, message: bytes, signature: bytes, valid: bool):
-    results = ed25519.is_valid_zip215(key, message, signature), ed25519.is_valid_strict(key, message, signature)
+    results = (
+        ed25519.is_valid_zip215(key, message, signature),
+        ed25519.is_valid_strict(key, message, signature),
+    )
     return None if results == (valid, valid) else f"expected {valid}, found {results}"
 
 

@@ -254,7 +254,9 @@ def _proven_rules(case, chain: bytes, known: KnownEpochs) -> tuple:
     entry = decode_canonical(EntryProof, bytes.fromhex(case["entry"]))
     rows = SubtreeList(b"\x0b" + case["scope"].encode() + b"\0", entry, decision.state_root)
     rows.add([hexes(row) for row in case["rows"]])
-    return prove(decision, proof, chain, known), {"found": [[key.hex(), value.hex()] for key, value in rows.finish().items()]}
+    return prove(decision, proof, chain, known), {
+        "found": [[key.hex(), value.hex()] for key, value in rows.finish().items()]
+    }
 
 
 def example(case) -> dict:
@@ -278,7 +280,9 @@ def example(case) -> dict:
         "event id": verified.item,
         "bundle root": (found := trees.leaf_hash(verified.item + wrapper.nonce)),
         "seal hash": (found := hashes.tagged(hashes.SEAL, b"\0\1" + found + signatures)),
-        "tx leaf": (found := trees.leaf_hash(cbor.encode([1, 1, 1, [1, [verified.item, wrapper.nonce, found]]]))),
+        "tx leaf": (
+            found := trees.leaf_hash(cbor.encode([1, 1, 1, [1, [verified.item, wrapper.nonce, found]]]))
+        ),
         "tx path 0": decoded.path[0],
         "tx node": (found := trees.node_hash(decoded.path[0], found)),
         "tx path 1": decoded.path[1],
@@ -300,7 +304,9 @@ def example(case) -> dict:
         "row sibling": proof.siblings[0],
         "subtree root": (found := inner_hash(found, proof.siblings[0])),
         "salt": upper.entry.salt,
-        "entry leaf": (found := leaf_hash(sha256(b"\x07acme\0"), sha256(found + bytes(7) + b"\2" + upper.entry.salt))),
+        "entry leaf": (
+            found := leaf_hash(sha256(b"\x07acme\0"), sha256(found + bytes(7) + b"\2" + upper.entry.salt))
+        ),
         "entry sibling": upper.siblings[0],
         "tenant root": (found := inner_hash(upper.siblings[0], found)),
         "tenant leaf": (found := leaf_hash(sha256(b"acme"), sha256(found))),

@@ -15,11 +15,19 @@ import { eventually } from './support/wait.js';
 
 const ATTACKER = '203.0.113.66';
 const PICTURE = fileURLToPath(new URL('../../docs/pictures/console.png', import.meta.url));
-const [appendAlert] = readFileSync(new URL('../../README.md', import.meta.url), 'utf8').match(/^echo .*>>eve\.json$/m);
+const [appendAlert] = readFileSync(new URL('../../README.md', import.meta.url), 'utf8').match(
+  /^echo .*>>eve\.json$/m,
+);
 
 try {
   const cluster = await devCluster();
-  const gateway = start('gateway', cluster.folder, ['gateway', '--suricata', 'eve.json', '--home-network', '192.168.0.0/16']);
+  const gateway = start('gateway', cluster.folder, [
+    'gateway',
+    '--suricata',
+    'eve.json',
+    '--home-network',
+    '192.168.0.0/16',
+  ]);
   await eventually(() => assert.match(gateway.output, /gateway_following/));
   execFileSync('sh', ['-c', appendAlert], { cwd: cluster.folder });
   await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 1));

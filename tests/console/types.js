@@ -23,7 +23,8 @@ function member(field) {
   if (field.map) return `${field.name}: {[name: string]: ${type}}`;
   if (field.repeated) return `${field.name}: (${type})[]`;
   if (!field.options?.proto3_optional) return `${field.name}: ${type}`;
-  const isLeftOut = type === field.resolvedType?.name || field.type === 'bytes' || field.parent.name === 'Record';
+  const isLeftOut =
+    type === field.resolvedType?.name || field.type === 'bytes' || field.parent.name === 'Record';
   return isLeftOut ? `${field.name}?: ${type}` : `${field.name}: ${type} | null`;
 }
 
@@ -31,11 +32,16 @@ const root = new Root();
 root.resolvePath = (_, file) => join('proto', file);
 root.loadSync('cybermesh/model/v1/cluster.proto', { keepCase: true }).resolveAll();
 const messages = root.lookup('cybermesh.model.v1').nestedArray.filter((type) => type instanceof Type);
-const types = messages.map(({ name, fieldsArray }) => `export interface ${name} { ${fieldsArray.map(member).join('; ')} }`);
+const types = messages.map(
+  ({ name, fieldsArray }) => `export interface ${name} { ${fieldsArray.map(member).join('; ')} }`,
+);
 
 const folder = mkdtempSync(join(tmpdir(), 'cybermesh-types-'));
 writeFileSync(join(folder, 'answers.d.ts'), `declare module 'answers' {\n${types.join('\n')}\n}\n`);
-writeFileSync(join(folder, 'tsconfig.json'), JSON.stringify({ extends: resolve('tests/console/tsconfig.json'), files: ['answers.d.ts'] }));
+writeFileSync(
+  join(folder, 'tsconfig.json'),
+  JSON.stringify({ extends: resolve('tests/console/tsconfig.json'), files: ['answers.d.ts'] }),
+);
 const tsc = join(packages, '.bin/tsc');
 process.exitCode = spawnSync(tsc, ['-p', folder], { stdio: 'inherit' }).status ?? 1;
 rmSync(folder, { recursive: true });

@@ -13,7 +13,8 @@ import tempfile
 
 PATH = "/v1/events/stream?from=start"
 # The script of a typical web page, plus hashing.
-PAGE = """
+PAGE = (
+    """
 window.received = []; let before = Promise.resolve();
 const stream = new EventSource('%s');
 stream.addEventListener('event', message => { before = before.then(async () => {
@@ -21,7 +22,9 @@ stream.addEventListener('event', message => { before = before.then(async () => {
   const hash = new Uint8Array(await crypto.subtle.digest('SHA-256', record));
   received.push(message.lastEventId + ' ' + Array.from(hash, byte => byte.toString(16).padStart(2, '0')).join(''));
 }); });
-""" % PATH
+"""
+    % PATH
+)
 
 
 class Browser:
@@ -29,7 +32,12 @@ class Browser:
 
     def __init__(self, folder: str):
         program = os.environ["CHROMIUM"]
-        quiet = ["--disable-gpu", "--no-first-run", "--disable-background-networking", "--disable-component-update"]
+        quiet = [
+            "--disable-gpu",
+            "--no-first-run",
+            "--disable-background-networking",
+            "--disable-component-update",
+        ]
         # Chromium does not start as root otherwise.
         quiet += ["--no-sandbox"] if os.geteuid() == 0 else []
         theirs, ours = os.pipe(), os.pipe()
@@ -37,7 +45,9 @@ class Browser:
         shell = f'exec "$@" 3<&{theirs[0]} 4>&{ours[1]}'
         command = [program, "--headless", "--remote-debugging-pipe", f"--user-data-dir={folder}", *quiet]
         fds = (theirs[0], ours[1])
-        self.process = subprocess.Popen(["bash", "-c", shell, "browser", *command], pass_fds=fds, stderr=subprocess.DEVNULL)
+        self.process = subprocess.Popen(
+            ["bash", "-c", shell, "browser", *command], pass_fds=fds, stderr=subprocess.DEVNULL
+        )
         self.into, self.out, self.number = os.fdopen(theirs[1], "wb", 0), os.fdopen(ours[0], "rb"), 0
         self.session = {}
 
@@ -69,7 +79,9 @@ def browser(node: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         chromium = Browser(folder)
         target = chromium.call("Target.createTarget", url="about:blank")["targetId"]
-        chromium.session = {"sessionId": chromium.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]}
+        chromium.session = {
+            "sessionId": chromium.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
+        }
         chromium.call("Page.enable")
         chromium.call("Page.navigate", url=node + "/")
         chromium.wait_for("method", "Page.loadEventFired")

@@ -54,7 +54,12 @@ def realm(name: str) -> dict:
 
     def mapper(kind: str, config: dict) -> dict:
         config = config | {"access.token.claim": "true"}
-        return {"name": kind, "protocol": "openid-connect", "protocolMapper": f"oidc-{kind}-mapper", "config": config}
+        return {
+            "name": kind,
+            "protocol": "openid-connect",
+            "protocolMapper": f"oidc-{kind}-mapper",
+            "config": config,
+        }
 
     def client(client_id: str, audience: str, lifespan_s: int) -> dict:
         return {
@@ -77,7 +82,11 @@ def realm(name: str) -> dict:
         "realm": name,
         "enabled": True,
         "groups": [{"name": "soc"}],
-        "clients": [client("cli", "cybermesh", 3600), client("brief", "cybermesh", 1), client("wiki", "wiki", 3600)],
+        "clients": [
+            client("cli", "cybermesh", 3600),
+            client("brief", "cybermesh", 1),
+            client("wiki", "wiki", 3600),
+        ],
         "users": [user("alice", ["/soc"]), user("bob", []), user("carol", ["/soc"])],
     }
 
@@ -89,8 +98,12 @@ class Keycloak:
         self.process, self.url = process, f"http://127.0.0.1:{port}"
 
     def token(self, user: str, client: str = "cli", realm_name: str = "corp") -> str:
-        form = urlencode({"grant_type": "password", "client_id": client, "username": user, "password": PASSWORD})
-        return fetch(f"{self.url}/realms/{realm_name}/protocol/openid-connect/token", form.encode())["access_token"]
+        form = urlencode(
+            {"grant_type": "password", "client_id": client, "username": user, "password": PASSWORD}
+        )
+        return fetch(f"{self.url}/realms/{realm_name}/protocol/openid-connect/token", form.encode())[
+            "access_token"
+        ]
 
     def admin(self, method: str, path: str, body: dict | None = None):
         token = self.token("admin", "admin-cli", "master")
@@ -132,7 +145,17 @@ def answer(cluster: Cluster, token: str, path: str = "/v1/rules") -> str:
 def user_logs_in_by_group(keycloak: Keycloak, cluster: Cluster) -> None:
     alice = keycloak.token("alice")
     assert_equal(answer(cluster, alice), NO_PERMISSION)
-    cluster.cli("authz", "grant", "group:corp/soc", "--role", "viewer", "--tenant", "acme", *cluster.administrators, *FIRST)
+    cluster.cli(
+        "authz",
+        "grant",
+        "group:corp/soc",
+        "--role",
+        "viewer",
+        "--tenant",
+        "acme",
+        *cluster.administrators,
+        *FIRST,
+    )
     assert_equal(answer(cluster, alice), OK)
     assert_equal(answer(cluster, alice, "/v1/audit"), NO_PERMISSION)
     assert_equal(answer(cluster, keycloak.token("bob")), NO_PERMISSION)
@@ -222,8 +245,13 @@ def main() -> int:
         revoked_user_has_no_rights_through_its_group,
         known_keys_serve_while_the_issuer_is_down,
     )
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, start_keycloak(archive, Path(folder)) as keycloak:
-        with dev(program, "--bus", "none", CYBERMESH_ACCESS__ISSUERS=f"corp={keycloak.url}/realms/corp") as cluster:
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
+        start_keycloak(archive, Path(folder)) as keycloak,
+    ):
+        with dev(
+            program, "--bus", "none", CYBERMESH_ACCESS__ISSUERS=f"corp={keycloak.url}/realms/corp"
+        ) as cluster:
             return run_checks(checks, keycloak, cluster)
 
 

@@ -55,7 +55,9 @@ class AnyNodes(Nodes):
 
     def wait_until_healthy(self, process: Process, *options) -> None:
         command = [self.program, "health", *options]
-        process.until("it is ready", lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0)
+        process.until(
+            "it is ready", lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0
+        )
 
 
 class KafkaNodes(AnyNodes):
@@ -78,7 +80,9 @@ class KafkaNodes(AnyNodes):
         for name in self.names:
             metrics = f"127.0.0.1:{free_port()}"
             command = [program, "bridge", "--node", name, "--metrics", metrics, *self.bench_options]
-            bridge = Process(folder / f"bridge-{name}.log", command, env={"CYBERMESH_HOME": str(folder / "bridge")})
+            bridge = Process(
+                folder / f"bridge-{name}.log", command, env={"CYBERMESH_HOME": str(folder / "bridge")}
+            )
             self.bridges.append(stack.enter_context(bridge))
             self.wait_until_healthy(bridge, "--metrics", metrics)
 
@@ -102,13 +106,26 @@ def usage(cluster: AnyNodes) -> tuple[float, float]:
     for node in cluster.nodes:
         folder = Path(f"/proc/{node.child.pid}")
         ticks += sum(map(int, (folder / "stat").read_text().split()[13:15]))
-        written += int(dict(line.split(": ") for line in (folder / "io").read_text().splitlines())["write_bytes"])
+        written += int(
+            dict(line.split(": ") for line in (folder / "io").read_text().splitlines())["write_bytes"]
+        )
     return ticks * 10_000 / len(cluster.nodes), written / len(cluster.nodes)
 
 
 def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int | None) -> dict:
     """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which."""
-    command = [cluster.program, "bench", "--output", "json", "--rate", rate, "--seconds", seconds, "--subjects", subjects]
+    command = [
+        cluster.program,
+        "bench",
+        "--output",
+        "json",
+        "--rate",
+        rate,
+        "--seconds",
+        seconds,
+        "--subjects",
+        subjects,
+    ]
     command += ["--bundle", bundle] if bundle else []
     command += cluster.bench_options
     before = usage(cluster)
@@ -118,10 +135,19 @@ def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int
         sys.exit(f"{cluster.program} bench failed: {done.stdout}{done.stderr}")
     result = json.loads(done.stdout)
     (row,) = result["rounds"]
-    row["us"], row["bytes"] = (round((new - old) / max(int(row["applied"]), 1)) for new, old in zip(usage(cluster), before))
+    row["us"], row["bytes"] = (
+        round((new - old) / max(int(row["applied"]), 1)) for new, old in zip(usage(cluster), before)
+    )
     others = {other["code"]: other["events"] for other in result["other_outcomes"]}
-    shown = (f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "us", "bytes"))
-    print(f"{cluster.program}: {rate}/s, {subjects}, bundle {bundle}:", ", ".join(shown), others or "", flush=True)
+    shown = (
+        f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "us", "bytes")
+    )
+    print(
+        f"{cluster.program}: {rate}/s, {subjects}, bundle {bundle}:",
+        ", ".join(shown),
+        others or "",
+        flush=True,
+    )
     return row | {"kept": done.returncode == 0}
 
 
@@ -140,7 +166,9 @@ def fill(cluster: AnyNodes, stored: int):
     sys.exit(f"{cluster.program} does not prune")
 
 
-def steady(cluster: AnyNodes, figures: dict, at: str, rate: int, seconds: int, subjects: str, bundle: int | None):
+def steady(
+    cluster: AnyNodes, figures: dict, at: str, rate: int, seconds: int, subjects: str, bundle: int | None
+):
     """Adds the figures of one round at a fixed rate."""
     before = counters(cluster)
     result = bench(cluster, rate, seconds, subjects, bundle)
@@ -186,12 +214,18 @@ def measurements(cluster: AnyNodes, figures: dict, seconds: int, stored: int) ->
         steady(cluster, figures, "at 100 single events/s", 100, seconds, zipf, 1),
         steady(cluster, figures, "at 1,000 events/s, bundled as they come", 1000, seconds, zipf, None),
         steady(cluster, figures, "at 4,000 events/s", 4000, seconds, zipf, BUNDLE),
-        steady(cluster, figures, "at 4,000 events/s about 1,000 subjects", 4000, seconds, "uniform:1000", BUNDLE),
+        steady(
+            cluster, figures, "at 4,000 events/s about 1,000 subjects", 4000, seconds, "uniform:1000", BUNDLE
+        ),
         highest(cluster, figures, "of single events", seconds, zipf, 1, SINGLE_FROM),
         highest(cluster, figures, f"in bundles of {BUNDLE}", seconds, zipf, BUNDLE, BUNDLED_FROM),
         add_counting(cluster),
-        highest(cluster, figures, "with a clause that counts every event", seconds, zipf, BUNDLE, BUNDLED_FROM),
-        highest(cluster, figures, "with that clause and only new subjects", seconds, "new", BUNDLE, BUNDLED_FROM),
+        highest(
+            cluster, figures, "with a clause that counts every event", seconds, zipf, BUNDLE, BUNDLED_FROM
+        ),
+        highest(
+            cluster, figures, "with that clause and only new subjects", seconds, "new", BUNDLE, BUNDLED_FROM
+        ),
     ]
 
 
@@ -202,7 +236,15 @@ def kafka_measurements(cluster: KafkaNodes, figures: dict, seconds: int, stored:
     return [
         steady(cluster, figures, "at 200 single events/s through Kafka", 200, seconds, zipf, 1),
         highest(cluster, figures, "of single events through Kafka", seconds, zipf, 1, KAFKA_SINGLE_FROM),
-        highest(cluster, figures, f"in bundles of {BUNDLE} through Kafka", seconds, zipf, BUNDLE, KAFKA_BUNDLED_FROM),
+        highest(
+            cluster,
+            figures,
+            f"in bundles of {BUNDLE} through Kafka",
+            seconds,
+            zipf,
+            BUNDLE,
+            KAFKA_BUNDLED_FROM,
+        ),
     ]
 
 
@@ -214,7 +256,11 @@ def measure(programs: list[str], bus: str, seconds: int, stored: int) -> list[di
         for program, own in zip(programs, figures):
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             if bus == "kafka":
-                plans.append(kafka_measurements(KafkaNodes(os.path.abspath(program), folder, stack), own, seconds, stored))
+                plans.append(
+                    kafka_measurements(
+                        KafkaNodes(os.path.abspath(program), folder, stack), own, seconds, stored
+                    )
+                )
                 continue
             cluster = AnyNodes(os.path.abspath(program), folder / "cluster", folder, stack, False, OPTIONS)
             cluster.restart("storage.keep_blocks=10s")
@@ -231,14 +277,20 @@ def main():
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--seconds", type=int, default=60, help="the length of each round")
     parser.add_argument("--stored", type=int, default=1_000_000, help="the number of subjects in the state")
-    parser.add_argument("--bus", choices=BUSES, help="only the rounds without Kafka, or only those through it")
+    parser.add_argument(
+        "--bus", choices=BUSES, help="only the rounds without Kafka, or only those through it"
+    )
     options = parser.parse_args()
     table = defaultdict(lambda: defaultdict(list))
     for bus in ([options.bus] if options.bus else BUSES) * options.runs:
         for column, figures in enumerate(measure(options.programs, bus, options.seconds, options.stored)):
             for row, figure in figures.items():
                 table[row][column].append(figure)
-    print(f"\n| median of {options.runs} runs |", *(f"{program} |" for program in options.programs), "last ÷ first |")
+    print(
+        f"\n| median of {options.runs} runs |",
+        *(f"{program} |" for program in options.programs),
+        "last ÷ first |",
+    )
     print("|---|" + "---:|" * (len(options.programs) + 1))
     for row, columns in table.items():
         medians = [median(figures) for figures in columns.values()]

@@ -32,7 +32,9 @@ class Chain:
         self.validators, self.protocol, self.height = "first", 1, 0
         self.epoch_changes, self.published = [], []
         first = _validators(self.validators)
-        genesis = cbor.encode([1, "lab", ZERO, 0, 1, first, None, [1024], TOPICS, [], [], [], self.protocol, None])
+        genesis = cbor.encode(
+            [1, "lab", ZERO, 0, 1, first, None, [1024], TOPICS, [], [], [], self.protocol, None]
+        )
         self.head = [1, 0, 1, first, self.protocol, hashes.tagged(hashes.GENESIS_CONTENT, genesis)]
         self.id = hashes.tagged(hashes.GENESIS, cbor.encode(self.head))
         self.trust = genesis, self.id
@@ -41,7 +43,10 @@ class Chain:
         """Returns the next decision and its certificate as lists. `following` has the next validators and version."""
         self.height += 1
         validators, protocol = following or (self.validators, self.protocol)
-        sets = [hashes.tagged(hashes.VALIDATOR_SET, cbor.encode(_validators(name))) for name in (self.validators, validators)]
+        sets = [
+            hashes.tagged(hashes.VALIDATOR_SET, cbor.encode(_validators(name)))
+            for name in (self.validators, validators)
+        ]
         place = [len(self.epoch_changes), self.height, self.height]
         roots = [[1, tx_root], ZERO, [0, ZERO], list(outbox)]
         decision = [1, self.id, *place, ZERO, self.height, ZERO, ZERO, *roots, *sets, self.protocol, protocol]
@@ -61,15 +66,28 @@ class Chain:
         number = 1 + sum(partition_id == COMMITS for partition_id, _ in self.published)
         places = [(*EVENTS, 2 * number - 1), (*EVENTS, 2 * number), (*POLICY, number)]
         leaves = [
-            LEAF.new(topic=topic, partition=partition, seq=seq, value=seq.to_bytes(32), event=event and event_id(event))
+            LEAF.new(
+                topic=topic,
+                partition=partition,
+                seq=seq,
+                value=seq.to_bytes(32),
+                event=event and event_id(event),
+            )
             for topic, partition, seq in places
         ]
         covered = [encode(LEAF, leaf) for leaf in leaves]
 
-        heads = [[0, [number]], [1, [len(self.epoch_changes)]], [2, [0, 0, 0, 2 * number]], [3, [number, 0, 0, 0]]]
+        heads = [
+            [0, [number]],
+            [1, [len(self.epoch_changes)]],
+            [2, [0, 0, 0, 2 * number]],
+            [3, [number, 0, 0, 0]],
+        ]
         outbox = 3, trees.root(covered), hashes.tagged(hashes.HEADS, cbor.encode(heads)), ZERO
         decision, certificate = self.decide(outbox=outbox)
-        self.published.append((COMMITS, encode_value(CommitsRecord.from_cbor([decision, [1, certificate], heads]))))
+        self.published.append(
+            (COMMITS, encode_value(CommitsRecord.from_cbor([decision, [1, certificate], heads])))
+        )
 
         first, second, third = map(trees.leaf_hash, covered)
         paths = [second, third], [first, third], [trees.node_hash(first, second)]

@@ -21,11 +21,15 @@ class Cluster:
         self.addresses = [node["http"] for node in self.endpoints["nodes"]]
         self.urls = [f"http://{address}" for address in self.addresses]
         self.trust = (home / "node-1/genesis.cbor").read_bytes(), bytes.fromhex(self.endpoints["genesis"])
-        self.administrators = [word for n in (1, 2) for word in ("--key", home / f"administrators/admin-{n}.key")]
+        self.administrators = [
+            word for n in (1, 2) for word in ("--key", home / f"administrators/admin-{n}.key")
+        ]
 
     def cli(self, *arguments, **options) -> dict:
         """Runs a command against the cluster, and returns its JSON result."""
-        return json.loads(run([self.program, "--output", "json", *arguments], **{"env": self.env} | options) or "{}")
+        return json.loads(
+            run([self.program, "--output", "json", *arguments], **{"env": self.env} | options) or "{}"
+        )
 
     def get(self, path: str, node: int = 0, **query) -> dict:
         url = self.urls[node] + path + (f"?{urlencode(query)}" if query else "")
@@ -37,7 +41,21 @@ class Nodes(Cluster):
     """A cluster of `cybermesh init`, whose nodes the test starts and stops. The stack ends them."""
 
     def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack, start: bool, options: tuple):
-        run([program, "init", "--dir", home, "--port", free_port(40), "--tenant", "acme", "--operator", "--open-keys", *options])
+        run(
+            [
+                program,
+                "init",
+                "--dir",
+                home,
+                "--port",
+                free_port(40),
+                "--tenant",
+                "acme",
+                "--operator",
+                "--open-keys",
+                *options,
+            ]
+        )
         super().__init__(program, home)
         # The harness is one principal, and asks more often than a client should.
         self.env["CYBERMESH_ACCESS__REQUESTS_PER_SECOND"] = "100000"
@@ -45,7 +63,9 @@ class Nodes(Cluster):
         self.env["CYBERMESH_ACCESS__LOCAL_ROLE"] = "administrator"
         self.nodes = []
         for name in self.names:
-            node = Process(logs / f"{home.name}-{name}.log", [program, "start", "--home", home / name], env=self.env)
+            node = Process(
+                logs / f"{home.name}-{name}.log", [program, "start", "--home", home / name], env=self.env
+            )
             stack.callback(node.stop)
             self.nodes.append(node.start() if start else node)
         if start:
@@ -55,7 +75,11 @@ class Nodes(Cluster):
         def is_ready(index: int) -> bool:
             with suppress(OSError):
                 status = self.get("/v1/status", index)
-                return status["state"] == "ready" and len(status["linked"]) == len(self.nodes) - 1 and status["certified"] > 0
+                return (
+                    status["state"] == "ready"
+                    and len(status["linked"]) == len(self.nodes) - 1
+                    and status["certified"] > 0
+                )
             return False
 
         for index, node in enumerate(self.nodes):

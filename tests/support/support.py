@@ -32,7 +32,9 @@ class Process:
     def start(self, *arguments):
         with self.log.open("ab") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            self.child = subprocess.Popen([*self.command, *arguments], start_new_session=True, **streams, **self.options)
+            self.child = subprocess.Popen(
+                [*self.command, *arguments], start_new_session=True, **streams, **self.options
+            )
         return self
 
     def stop(self, how=signal.SIGKILL) -> None:
@@ -66,9 +68,13 @@ class Process:
 
 def run(command: list, codes: tuple = (0,), **options) -> str:
     """Runs a command, checks its exit code and returns its output."""
-    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=TIMEOUT_S, **options)
+    done = subprocess.run(
+        [str(word) for word in command], capture_output=True, text=True, timeout=TIMEOUT_S, **options
+    )
     if done.returncode not in codes:
-        raise AssertionError(f"exit code {done.returncode} of {done.args}: {done.stdout[-800:]}{done.stderr[-800:]}")
+        raise AssertionError(
+            f"exit code {done.returncode} of {done.args}: {done.stdout[-800:]}{done.stderr[-800:]}"
+        )
     return done.stdout
 
 

@@ -18,8 +18,16 @@ ENVIRONMENT = cel.NewEnv(
     extensions=[ext_math.ExtMath(), ext_optional.ExtOptional(), ext_strings.ExtStrings()],
 )
 RECORD = {
-    "n": 7, "low": -(2**63), "d": 2.5, "s": "aB,é,", "digits": "-12", "yes": True,
-    "ints": [3, 0, -1], "words": ["ab", "", "é"], "map": {"a": 1, "b": 2}, "deep": {"list": [{"k": "v"}, {}]},
+    "n": 7,
+    "low": -(2**63),
+    "d": 2.5,
+    "s": "aB,é,",
+    "digits": "-12",
+    "yes": True,
+    "ints": [3, 0, -1],
+    "words": ["ab", "", "é"],
+    "map": {"a": 1, "b": 2},
+    "deep": {"list": [{"k": "v"}, {}]},
 }
 TABLE = r"""
 record.deep.list[0].k
@@ -63,32 +71,95 @@ int("1.5")
 # In a form, <type> stands for another expression. The forms without one end the recursion.
 FORMS = {
     "int": [
-        "0", "1", "3", "(-2)", "9223372036854775807", "record.n", "record.low", "record.map.b",
-        "(<int> + <int>)", "(<int> - <int> * <int>)", "(<int> / <int>)", "(<int> % <int>)", "(-<int>)", "size(<string>)",
-        "<ints>.size()", "int(<double>)", "int(string(<int>))", "<ints>[?<int>].orValue(-9)",
-        "(<bool> ? <int> : <int>)", "record.map[?<string>].orValue(4)",
+        "0",
+        "1",
+        "3",
+        "(-2)",
+        "9223372036854775807",
+        "record.n",
+        "record.low",
+        "record.map.b",
+        "(<int> + <int>)",
+        "(<int> - <int> * <int>)",
+        "(<int> / <int>)",
+        "(<int> % <int>)",
+        "(-<int>)",
+        "size(<string>)",
+        "<ints>.size()",
+        "int(<double>)",
+        "int(string(<int>))",
+        "<ints>[?<int>].orValue(-9)",
+        "(<bool> ? <int> : <int>)",
+        "record.map[?<string>].orValue(4)",
     ],
     "double": [
-        "0.5", "(-1.25)", "record.d", "double(<int> % 1000)", "(<double> * <double>)", "(<double> - <double>)",
-        "(<double> + <double> / 4.0)", "math.round(<double>)",
+        "0.5",
+        "(-1.25)",
+        "record.d",
+        "double(<int> % 1000)",
+        "(<double> * <double>)",
+        "(<double> - <double>)",
+        "(<double> + <double> / 4.0)",
+        "math.round(<double>)",
     ],
     "string": [
-        "''", "'a'", "'b'", "'é'", "','", "record.s", "record.digits", "record.?absent.orValue('A')", "(<string> + <string>)",
-        "string(<int>)", "<string>.lowerAscii()", "<words>.join(<string>)", "<words>[?<int>].orValue('z')",
+        "''",
+        "'a'",
+        "'b'",
+        "'é'",
+        "','",
+        "record.s",
+        "record.digits",
+        "record.?absent.orValue('A')",
+        "(<string> + <string>)",
+        "string(<int>)",
+        "<string>.lowerAscii()",
+        "<words>.join(<string>)",
+        "<words>[?<int>].orValue('z')",
         "(<bool> ? <string> : <string>)",
     ],
     "bool": [
-        "true", "false", "record.yes", "(1 / 0 == 1)", "has(record.map.a)", "has(record.absent)", "(!<bool>)",
-        "(<bool> || <bool> && <bool>)", "(<bool> && <bool>)", "(<int> < <int>)", "(<int> >= <int>)", "(<int> != <int>)",
-        "(<double> <= <double>)", "(<string> > <string>)", "(<string> == <string>)", "(<ints> == <ints>)", "(<int> in <ints>)",
-        "(<string> in record.map)", "<string>.startsWith(<string>)", "<string>.endsWith(<string>)",
-        "<string>.contains(<string>)", "<string>.matches('^[a-z]|é,$')", "<ints>.exists(x, 6 / x > 2)", "<ints>.all(x, 6 / x > 0)",
+        "true",
+        "false",
+        "record.yes",
+        "(1 / 0 == 1)",
+        "has(record.map.a)",
+        "has(record.absent)",
+        "(!<bool>)",
+        "(<bool> || <bool> && <bool>)",
+        "(<bool> && <bool>)",
+        "(<int> < <int>)",
+        "(<int> >= <int>)",
+        "(<int> != <int>)",
+        "(<double> <= <double>)",
+        "(<string> > <string>)",
+        "(<string> == <string>)",
+        "(<ints> == <ints>)",
+        "(<int> in <ints>)",
+        "(<string> in record.map)",
+        "<string>.startsWith(<string>)",
+        "<string>.endsWith(<string>)",
+        "<string>.contains(<string>)",
+        "<string>.matches('^[a-z]|é,$')",
+        "<ints>.exists(x, 6 / x > 2)",
+        "<ints>.all(x, 6 / x > 0)",
     ],
     "ints": [
-        "record.ints", "[1, 2]", "[<int>, <int>]", "(<ints> + <ints>)", "<ints>.filter(x, x > 0)", "<ints>.map(x, x * record.n)",
+        "record.ints",
+        "[1, 2]",
+        "[<int>, <int>]",
+        "(<ints> + <ints>)",
+        "<ints>.filter(x, x > 0)",
+        "<ints>.map(x, x * record.n)",
         "<words>.map(x, size(x))",
     ],
-    "words": ["record.words", "[<string>]", "<string>.split(',')", "<words>.filter(x, x != '')", "<ints>.map(x, string(x))"],
+    "words": [
+        "record.words",
+        "[<string>]",
+        "<string>.split(',')",
+        "<words>.filter(x, x != '')",
+        "<ints>.map(x, string(x))",
+    ],
 }
 
 
@@ -109,7 +180,9 @@ def main(binaries: str, count: str = "600", seed: str = "1") -> None:
     rng = random.Random(int(seed))
     texts = TABLE + [expression(rng, rng.choice(list(FORMS)), rng.randrange(1, 5)) for _ in range(int(count))]
     lines = "\n".join(json.dumps(line) for line in [RECORD, *texts])
-    answers = subprocess.run([Path(binaries) / "expressions"], input=lines, stdout=subprocess.PIPE, text=True, check=True)
+    answers = subprocess.run(
+        [Path(binaries) / "expressions"], input=lines, stdout=subprocess.PIPE, text=True, check=True
+    )
     values, differences = 0, []
     for text, answer in zip(texts, map(json.loads, answers.stdout.splitlines()), strict=True):
         ours, theirs = (json.dumps(value, sort_keys=True) for value in (answer.get("value"), expected(text)))

@@ -20,13 +20,40 @@ const MARKUP = '<img src=x onerror=alert(1)>';
 const fleet = lazy(async () => {
   const { cluster } = await shared();
   const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
-  await cluster.ask('agent', 'ticket', '--scope', SCOPE, '--count', '2', '--ttl', '1h', '--out', 'pop.ticket', ...keys);
-  const agents = Object.fromEntries([RUNNING, STOPPED].map((name) => {
-    const identity = ['--home', name, '--join', 'pop.ticket', '--name', name, '--attribute', `site=${name}${MARKUP}`];
-    return [name, start(name, cluster.folder, ['agent', ...identity, '--file', `${name}.txt`, '--format', 'plain'])];
-  }));
+  await cluster.ask(
+    'agent',
+    'ticket',
+    '--scope',
+    SCOPE,
+    '--count',
+    '2',
+    '--ttl',
+    '1h',
+    '--out',
+    'pop.ticket',
+    ...keys,
+  );
+  const agents = Object.fromEntries(
+    [RUNNING, STOPPED].map((name) => {
+      const identity = [
+        '--home',
+        name,
+        '--join',
+        'pop.ticket',
+        '--name',
+        name,
+        '--attribute',
+        `site=${name}${MARKUP}`,
+      ];
+      return [
+        name,
+        start(name, cluster.folder, ['agent', ...identity, '--file', `${name}.txt`, '--format', 'plain']),
+      ];
+    }),
+  );
   await cluster.ask('rule', 'deny', SOURCE, '--scope', SCOPE, '--reason', 'scans', '--ttl', '1h');
-  const hasRule = (name) => assert.ok(readFileSync(join(cluster.folder, `${name}.txt`), 'utf8').includes(SOURCE));
+  const hasRule = (name) =>
+    assert.ok(readFileSync(join(cluster.folder, `${name}.txt`), 'utf8').includes(SOURCE));
   await eventually(() => Object.keys(agents).forEach(hasRule));
   return { cluster, agents };
 });
@@ -42,7 +69,12 @@ export const tests = {
     await tab.visitUntil(COVERAGE, /2 of 2 agents block ip/);
     // The agent falls silent while the next tests run.
     await agents[STOPPED].kill();
-    await tab.shows('2 enforcing', /enforcing since .*\d\d:\d\d/, 'what the agents have signed', 'rules and agents is proven complete for all tenants');
+    await tab.shows(
+      '2 enforcing',
+      /enforcing since .*\d\d:\d\d/,
+      'what the agents have signed',
+      'rules and agents is proven complete for all tenants',
+    );
     await tab.visit('/rules');
     assert.match(await row(tab, SOURCE).innerText(), /path acme\/pop/);
     await row(tab, SOURCE).getByRole('link', { name: SOURCE }).click();
@@ -50,15 +82,25 @@ export const tests = {
     await tab.page.getByRole('link', { name: 'Show which agents block' }).click();
     await tab.settled('coverage');
     await row(tab, RUNNING).locator('[data-label=Acknowledged] a').click();
-    await tab.shows(`Agent ${SCOPE}/${RUNNING} acknowledged the rules of height`, 'Verified in this browser', 'agent.applied', /Outputs\s+file/);
+    await tab.shows(
+      `Agent ${SCOPE}/${RUNNING} acknowledged the rules of height`,
+      'Verified in this browser',
+      'agent.applied',
+      /Outputs\s+file/,
+    );
   },
 
   async 'a node that hides an agent or a path fails the proof'() {
     const { cluster } = await fleet();
     const proxy = await startProxy(cluster.origin);
     const tab = await openConsole(proxy.origin, cluster.genesis);
-    for (const [route, kind] of [['/agents', 'agents'], [COVERAGE, 'agents'], ['/rules', 'scopes']]) {
-      proxy.rewrite = ({ path, json }) => (path.startsWith(`/v1/subtrees/${kind}/acme`) ? json.rows.pop() : json?.proof?.lists?.splice(0));
+    for (const [route, kind] of [
+      ['/agents', 'agents'],
+      [COVERAGE, 'agents'],
+      ['/rules', 'scopes'],
+    ]) {
+      proxy.rewrite = ({ path, json }) =>
+        path.startsWith(`/v1/subtrees/${kind}/acme`) ? json.rows.pop() : json?.proof?.lists?.splice(0);
       await tab.visit(route);
       await tab.shows('state_proof.root');
       assert.ok(!(await tab.text()).includes(SCOPE));
@@ -70,7 +112,10 @@ export const tests = {
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await cluster.ask('rule', 'suspend', '--scope', SCOPE, '--ttl', '1h', '--reason', 'false alarms');
     await tab.visitUntil('/rules', /A kill switch stands\./);
-    await tab.shows(`The agents of path ${SCOPE} ignore automatic rules and deny lists until`, 'false alarms');
+    await tab.shows(
+      `The agents of path ${SCOPE} ignore automatic rules and deny lists until`,
+      'false alarms',
+    );
     assert.match(await row(tab, ATTACKER).innerText(), /suspended for acme\/pop/);
     assert.doesNotMatch(await row(tab, SOURCE).innerText(), /suspended/);
     await row(tab, ATTACKER).getByRole('link', { name: 'coverage' }).click();
@@ -98,7 +143,9 @@ export const tests = {
     assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object/);
     await expectAccessible(tab, 'agents');
     await tab.page.getByLabel('Path, attribute or output').fill(`SITE=${STOPPED}`);
-    assert.deepEqual(await tab.page.locator('[data-label=Agent] strong').allInnerTexts(), [`${SCOPE}/${STOPPED}`]);
+    assert.deepEqual(await tab.page.locator('[data-label=Agent] strong').allInnerTexts(), [
+      `${SCOPE}/${STOPPED}`,
+    ]);
     await tab.page.getByLabel('State').selectOption('healthy');
     await tab.shows('No agent matches.');
   },
@@ -113,7 +160,10 @@ export const tests = {
       const { agents } = prototype;
       prototype.agents = async function multiplied() {
         const result = await agents.call(this);
-        result.value.agents = Array.from({ length: 5000 }, (_, index) => ({ ...result.value.agents[0], path: `acme/host-${index}` }));
+        result.value.agents = Array.from({ length: 5000 }, (_, index) => ({
+          ...result.value.agents[0],
+          path: `acme/host-${index}`,
+        }));
         return result;
       };
     });

@@ -21,13 +21,17 @@ const POLICY = `policy:
     - {name: doubtful, condition: event.labels.service == "ssh", action: propose, for: 1h}
 `;
 
-const cardOf = (tab, title) => tab.page.locator('.card', { has: tab.page.getByRole('heading', { name: title, exact: true }) });
+const cardOf = (tab, title) =>
+  tab.page.locator('.card', { has: tab.page.getByRole('heading', { name: title, exact: true }) });
 const cells = (card, column) => card.locator(`td[data-label="${column}"]`).allInnerTexts();
 
 /** Lets a shell split the page's first command that contains `text`, and runs it. */
 async function runCopied(cluster, tab, text) {
   const copied = await tab.page.locator('.command code', { hasText: text }).first().textContent();
-  const words = execFileSync('sh', ['-c', `cybermesh() { printf '%s\\n' "$@"; }; ${copied}`], { cwd: cluster.folder, encoding: 'utf8' });
+  const words = execFileSync('sh', ['-c', `cybermesh() { printf '%s\\n' "$@"; }; ${copied}`], {
+    cwd: cluster.folder,
+    encoding: 'utf8',
+  });
   await cluster.ask(...words.trimEnd().split('\n'));
 }
 
@@ -37,10 +41,16 @@ export const tests = {
     await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'acme', ...KEYS);
     for (const last of [1, 2, 2]) await cluster.send({ entity_value: `192.0.2.${last}`, severity_id: 2 });
     await cluster.ask('rule', 'deny', DENIED, '--reason', 'scans', '--tenant', 'acme');
-    const proxy = await startProxy(cluster.origin, { authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim()}` });
+    const proxy = await startProxy(cluster.origin, {
+      authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim()}`,
+    });
     const tab = await openConsole(proxy.origin, cluster.genesis);
     await tab.visitUntil('/', /^1 rule is in force\.$/m);
-    await tab.shows('logged in as key:viewer · tenant acme', 'The chain is deciding.', /New blocks\s+1\s+in the last 60 min/);
+    await tab.shows(
+      'logged in as key:viewer · tenant acme',
+      'The chain is deciding.',
+      /New blocks\s+1\s+in the last 60 min/,
+    );
     assert.doesNotMatch(await tab.text(), /authz\./);
     assert.deepEqual(await cells(cardOf(tab, 'Top attackers'), 'Subject'), ['ip 192.0.2.2', 'ip 192.0.2.1']);
     assert.deepEqual(await cells(cardOf(tab, 'Top attackers'), 'Events'), ['2', '1']);
@@ -51,7 +61,8 @@ export const tests = {
     await tab.shows(/New blocks\s+1\s+in the last 7 days/);
     await tab.visit('/?since=2020-01-01&until=2020-01-02 12:00');
     await tab.shows(/New blocks\s+0\s+from 2020-01-01 00:00:00 UTC to 2020-01-02 12:00:00 UTC/);
-    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/top/subjects') && (json.as_of.complete_since = '2021-01-01T00:00:00.000Z');
+    proxy.rewrite = ({ path, json }) =>
+      path.startsWith('/v1/top/subjects') && (json.as_of.complete_since = '2021-01-01T00:00:00.000Z');
     await tab.visit('/');
     await tab.shows('complete only since 2021-01-01 00:00:00 UTC');
     await tab.visit('/?since=soon');
@@ -86,7 +97,12 @@ export const tests = {
     assert.doesNotMatch(await tab.text(), /Waiting for approval/);
     await runCopied(cluster, tab, 'rule lift --action');
     await tab.visitUntil(route, /is not blocked/);
-    assert.deepEqual(await cells(cardOf(tab, 'History'), 'Change'), ['lifted', 'made', 'approved', 'proposed']);
+    assert.deepEqual(await cells(cardOf(tab, 'History'), 'Change'), [
+      'lifted',
+      'made',
+      'approved',
+      'proposed',
+    ]);
     // The lift has cleared the score, so only a new finding has a chart, and can be refuted.
     const { id } = await cluster.send({ entity_kind: 'process', entity_value: HOSTILE });
     await tab.visitUntil(route, /The score is/);
@@ -108,7 +124,10 @@ export const tests = {
     writeFileSync(join(cluster.folder, 'ssh.yaml'), POLICY.replace('propose', 'block'));
     await cluster.ask('policy', 'add', 'ssh.yaml', ...KEYS);
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    for (const [entity_value, command] of [[ATTACKER, 'rule lift --false-positive'], [DENIED, 'event judge']]) {
+    for (const [entity_value, command] of [
+      [ATTACKER, 'rule lift --false-positive'],
+      [DENIED, 'event judge'],
+    ]) {
       await cluster.send({ entity_value, labels: { service: 'ssh' } });
       await tab.visitUntil(`/subject/ip/${entity_value}`, /is blocked for tenant acme until/);
       await runCopied(cluster, tab, command);
@@ -119,9 +138,31 @@ export const tests = {
   async 'a subject with scores in two tenants opens with the highest, and no request is refused'(t) {
     const cluster = await ownCluster(t);
     await cluster.ask('keys', 'create', 'producers/far.key', '--role', 'producer', '--open-keys');
-    const terms = ['--reason', 'test', '--until-height', '100000', '--genesis', cluster.genesis, '--out', 'far.gov'];
-    await cluster.ask('gov', 'propose', 'register-key', 'producers/far.key.pub', '--tenant', 'globex', '--owner', 'far', '--type', 'Anomaly.*', ...terms);
-    for (const number of [1, 2]) await cluster.ask('gov', 'sign', 'far.gov', '--key', `administrators/admin-${number}.key`);
+    const terms = [
+      '--reason',
+      'test',
+      '--until-height',
+      '100000',
+      '--genesis',
+      cluster.genesis,
+      '--out',
+      'far.gov',
+    ];
+    await cluster.ask(
+      'gov',
+      'propose',
+      'register-key',
+      'producers/far.key.pub',
+      '--tenant',
+      'globex',
+      '--owner',
+      'far',
+      '--type',
+      'Anomaly.*',
+      ...terms,
+    );
+    for (const number of [1, 2])
+      await cluster.ask('gov', 'sign', 'far.gov', '--key', `administrators/admin-${number}.key`);
     await cluster.ask('gov', 'submit', 'far.gov');
     await cluster.send({ entity_value: ATTACKER, confidence_bp: 2000 });
     await cluster.send({ entity_value: ATTACKER, tenant: 'globex' }, 'far');

@@ -21,7 +21,14 @@ export const tests = {
 
     await after('start', () => tab.load(`#genesis=${cluster.genesis}`), HEALTHY, '4 of 4');
     assert.doesNotMatch(await tab.text(), /is missing/);
-    await after('one killed', () => cluster.kill('node-3'), 'Working, but one more failure stops decisions.', '3 of 4', 'node-3 is missing', 'cybermesh doctor');
+    await after(
+      'one killed',
+      () => cluster.kill('node-3'),
+      'Working, but one more failure stops decisions.',
+      '3 of 4',
+      'node-3 is missing',
+      'cybermesh doctor',
+    );
     assert.doesNotMatch(await tab.text(), /node-4 is missing/);
     await tab.shows('The node has no recent heartbeat of node-3.');
     const other = await openConsole(cluster.origin, cluster.genesis);
@@ -29,7 +36,14 @@ export const tests = {
     await other.concludes('3 of 4 validators are online; 3 are needed.');
     await other.shows('behind, or silent');
     await cluster.send({ entity_value: '192.0.2.1' });
-    await after('two killed', () => cluster.kill('node-4'), 'No quorum: nothing is being decided.', '2 of 4', 'node-3 is missing', 'node-4 is missing');
+    await after(
+      'two killed',
+      () => cluster.kill('node-4'),
+      'No quorum: nothing is being decided.',
+      '2 of 4',
+      'node-3 is missing',
+      'node-4 is missing',
+    );
     await expectAccessible(tab, 'overview without a quorum');
     await other.visit('/validators');
     await other.concludes('No quorum: 2 of 4 validators are online; 3 are needed.');

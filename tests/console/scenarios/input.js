@@ -31,7 +31,11 @@ const readerToken = lazy(async () => {
 /** Returns the problem document that a node sends for `code`, with the texts of docs/reference/codes.md. */
 function problem(code, status) {
   const table = readFileSync(new URL('../../../docs/reference/codes.md', import.meta.url), 'utf8');
-  const [, , , , title, remedy] = table.split('\n').find((line) => line.includes(`| \`${code}\` |`)).split('|').map((cell) => cell.trim());
+  const [, , , , title, remedy] = table
+    .split('\n')
+    .find((line) => line.includes(`| \`${code}\` |`))
+    .split('|')
+    .map((cell) => cell.trim());
   return { code, status, title, remedy, detail: `a detail of ${code}` };
 }
 
@@ -68,7 +72,11 @@ export const tests = {
       await tab.shows('genesis.other', OTHER_GENESIS, cluster.genesis);
       assert.equal(await tab.main.locator('.card:visible, .notice').count(), 1, route);
       assert.equal(await tab.proofs('verified').count(), 0, route);
-      assert.doesNotMatch(await tab.text(), new RegExp(`The cluster is healthy|is blocked|${REASON}|412 failed`), route);
+      assert.doesNotMatch(
+        await tab.text(),
+        new RegExp(`The cluster is healthy|is blocked|${REASON}|412 failed`),
+        route,
+      );
     }
     await expectAccessible(tab, 'another genesis');
   },
@@ -93,7 +101,11 @@ export const tests = {
     const { cluster } = await shared();
     const tab = await openTab(cluster.origin);
     await tab.load(`#genesis=${cluster.genesis}`);
-    await tab.shows('This link has pinned the genesis hash', cluster.genesis, 'Compare it with your own records.');
+    await tab.shows(
+      'This link has pinned the genesis hash',
+      cluster.genesis,
+      'Compare it with your own records.',
+    );
     await tab.page.getByRole('link', { name: 'Rules', exact: true }).click();
     await tab.settled('rules');
     assert.ok(!(await tab.text()).includes('This link has pinned'));
@@ -111,7 +123,11 @@ export const tests = {
     await tab.visit('/');
     await tab.shows('4 of 4');
     assert.equal(await stale.count(), 0);
-    const colour = (selector) => tab.page.locator(selector).first().evaluate((element) => getComputedStyle(element).color);
+    const colour = (selector) =>
+      tab.page
+        .locator(selector)
+        .first()
+        .evaluate((element) => getComputedStyle(element).color);
     assert.notEqual(await colour('.lead .toned'), await colour('#page .note'));
     proxy.isDown = true;
     await stale.waitFor();
@@ -153,7 +169,12 @@ export const tests = {
     await enter(field, token);
     await tab.shows(ATTACKER, REASON);
     assert.ok(proxy.requests.some(({ headers }) => headers.authorization === `Bearer ${token}`));
-    assert.deepEqual(proxy.requests.filter(({ method, path, headers }) => method !== 'GET' || path.includes(token) || headers.cookie), []);
+    assert.deepEqual(
+      proxy.requests.filter(
+        ({ method, path, headers }) => method !== 'GET' || path.includes(token) || headers.cookie,
+      ),
+      [],
+    );
     assert.ok(!(await tab.page.evaluate(() => JSON.stringify(localStorage))).includes(token));
   },
 
@@ -176,9 +197,14 @@ export const tests = {
     const foreign = await tab.page.context().browser().newPage();
     const statuses = new Map();
     proxy.rewrite = ({ path, status }) => statuses.set(path, status);
-    await foreign.setContent(`<img src="${proxy.origin}/v1/status?foreign"><a href="${proxy.origin}/">console</a>`);
+    await foreign.setContent(
+      `<img src="${proxy.origin}/v1/status?foreign"><a href="${proxy.origin}/">console</a>`,
+    );
     await foreign.getByRole('link').click();
-    await foreign.getByText('logged in as local').waitFor().finally(() => foreign.close());
+    await foreign
+      .getByText('logged in as local')
+      .waitFor()
+      .finally(() => foreign.close());
     assert.equal(statuses.get('/v1/status?foreign'), 403);
   },
 
@@ -193,7 +219,8 @@ export const tests = {
   async 'without the module the console says that it cannot verify'() {
     const { event, proxy, tab } = await throughProxy();
     proxy.rewrite = (answer) => {
-      if (answer.path.endsWith('.wasm')) Object.assign(answer, { status: 404, json: problem('api.not_found', 404) });
+      if (answer.path.endsWith('.wasm'))
+        Object.assign(answer, { status: 404, json: problem('api.not_found', 404) });
     };
     for (const route of Object.values(routes(event))) {
       await tab.visit(route);
@@ -206,7 +233,9 @@ export const tests = {
 
   async 'an unknown event gets code, meaning and remedy'() {
     const { cluster, tab } = await throughProxy();
-    const { code, title, remedy } = await (await fetch(`${cluster.origin}/v1/events/${OTHER_GENESIS}`)).json();
+    const { code, title, remedy } = await (
+      await fetch(`${cluster.origin}/v1/events/${OTHER_GENESIS}`)
+    ).json();
     await tab.visit(`/event/${OTHER_GENESIS}`);
     await tab.shows(code, title, remedy.split('`')[0]);
   },
@@ -221,7 +250,8 @@ export const tests = {
       await tab.visit(`/block/${event.height}`);
       await tab.shows(json.code, json.title, json.remedy.split('`')[0], json.detail);
     }
-    proxy.rewrite = ({ path, json }) => path === '/v1/status' && Object.assign(json, { state: 'halted', reason: 'the roots differ' });
+    proxy.rewrite = ({ path, json }) =>
+      path === '/v1/status' && Object.assign(json, { state: 'halted', reason: 'the roots differ' });
     await tab.visit('/');
     await tab.shows('node.halted', 'The roots differ', 'Use another node');
   },

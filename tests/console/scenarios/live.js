@@ -27,18 +27,26 @@ async function openLive(query = '') {
 function setHidden(tab, hidden) {
   return tab.page.evaluate((hidden) => {
     Object.defineProperty(document, 'hidden', { value: hidden, configurable: true });
-    Object.defineProperty(document, 'visibilityState', { value: hidden ? 'hidden' : 'visible', configurable: true });
+    Object.defineProperty(document, 'visibilityState', {
+      value: hidden ? 'hidden' : 'visible',
+      configurable: true,
+    });
     document.dispatchEvent(new Event('visibilitychange', { bubbles: true }));
   }, hidden);
 }
 
 /** Returns the message about `event` in a stream. */
 async function messageAbout(cluster, event, query) {
-  const response = await fetch(`${cluster.origin}/v1/events/stream?after=${event.height - 1}-4294967295${query}`);
+  const response = await fetch(
+    `${cluster.origin}/v1/events/stream?after=${event.height - 1}-4294967295${query}`,
+  );
   let text = '';
   for await (const chunk of response.body.pipeThrough(new TextDecoderStream())) {
     text += chunk;
-    const message = text.split('\n\n').slice(0, -1).find((one) => one.includes(event.id));
+    const message = text
+      .split('\n\n')
+      .slice(0, -1)
+      .find((one) => one.includes(event.id));
     if (message) return message;
   }
   assert.fail(`the stream ended without the event: ${text}`);
@@ -47,14 +55,24 @@ async function messageAbout(cluster, event, query) {
 export const tests = {
   async 'proof=false shortens a message, which has no signature of the producer either way'(t) {
     const { cluster, event } = await shared();
-    const [full, brief] = [await messageAbout(cluster, event, ''), await messageAbout(cluster, event, '&proof=false')];
-    t.diagnostic(`message: ${full.length} bytes, ${brief.length} with proof=false (${Math.round((100 * brief.length) / full.length)} %)`);
+    const [full, brief] = [
+      await messageAbout(cluster, event, ''),
+      await messageAbout(cluster, event, '&proof=false'),
+    ];
+    t.diagnostic(
+      `message: ${full.length} bytes, ${brief.length} with proof=false (${Math.round((100 * brief.length) / full.length)} %)`,
+    );
     assert.ok(brief.length < full.length);
     assert.ok(full.length - brief.length < 2420, 'the smallest ML-DSA signature would not fit');
   },
 
   async 'the server filters by severity, type, subject and case'() {
-    const wanted = { type: 'Anomaly.Wanted.v1', entity_value: '192.0.2.81', severity_id: 4, trace: { correlation_id: 'wanted' } };
+    const wanted = {
+      type: 'Anomaly.Wanted.v1',
+      entity_value: '192.0.2.81',
+      severity_id: 4,
+      trace: { correlation_id: 'wanted' },
+    };
     const filters = { severity: '4', type: wanted.type, entity: 'ip:192.0.2.81', correlationId: 'wanted' };
     const opened = [];
     for (const [name, value] of Object.entries(filters)) {
@@ -80,9 +98,14 @@ export const tests = {
     await cluster.send(repeated);
     await cluster.send(repeated, 'edge-2');
     const { id } = await cluster.send(repeated);
-    await eventually(async () => assert.match(await rows.first().innerText(), /^\d{4}-\d\d-\d\d .*edge-1.*2 times/s));
+    await eventually(async () =>
+      assert.match(await rows.first().innerText(), /^\d{4}-\d\d-\d\d .*edge-1.*2 times/s),
+    );
     assert.equal(await rows.count(), 2);
-    assert.equal(await rows.first().getByRole('link', { name: 'Failed login' }).getAttribute('href'), `#/event/${id}`);
+    assert.equal(
+      await rows.first().getByRole('link', { name: 'Failed login' }).getAttribute('href'),
+      `#/event/${id}`,
+    );
     await tab.page.getByRole('link', { name: '2 times' }).click();
     await tab.settled('search');
     assert.equal(await tab.page.getByRole('link', { name: 'Failed login' }).count(), 2);
@@ -92,7 +115,12 @@ export const tests = {
     const { proxy, tab } = await openLive();
     await tab.page.getByLabel('Subject').fill('192.0.2.85');
     await tab.button('Filter').click();
-    await eventually(() => assert.deepEqual([...proxy.streams].map(({ path }) => path.includes('entity=ip%3A192.0.2.85')), [true]));
+    await eventually(() =>
+      assert.deepEqual(
+        [...proxy.streams].map(({ path }) => path.includes('entity=ip%3A192.0.2.85')),
+        [true],
+      ),
+    );
   },
 
   async 'Pause keeps the rows and counts the events that arrive'() {
@@ -134,15 +162,28 @@ export const tests = {
       return { bytes: usedSize, nodes };
     }
     const limitMs = TIMEOUT_MS + seconds * 3000;
-    const received = (count) => eventually(() => assert.ok(proxy.loadEvents >= count, `${proxy.loadEvents} of ${count} events\n${bench.output}`), limitMs);
+    const received = (count) =>
+      eventually(
+        () => assert.ok(proxy.loadEvents >= count, `${proxy.loadEvents} of ${count} events\n${bench.output}`),
+        limitMs,
+      );
 
-    const counted = async () => Number((await tab.heading()).match(/^Live events: ([\d,]+) received since /)[1].replaceAll(',', ''));
+    const counted = async () =>
+      Number((await tab.heading()).match(/^Live events: ([\d,]+) received since /)[1].replaceAll(',', ''));
     // This event follows the recent ones, with which the list begins.
     await cluster.send({ entity_value: '192.0.2.98' });
     await tab.shows('192.0.2.98');
     const before = await counted();
 
-    const bench = start('bench', cluster.folder, ['bench', '--rate', `${EVENTS_PER_S}`, '--seconds', `${seconds}`, '--payload', '64']);
+    const bench = start('bench', cluster.folder, [
+      'bench',
+      '--rate',
+      `${EVENTS_PER_S}`,
+      '--seconds',
+      `${seconds}`,
+      '--payload',
+      '64',
+    ]);
     t.after(() => bench.kill());
     await received(1);
     const firstMs = Date.now();
@@ -156,11 +197,16 @@ export const tests = {
     const late = await measure();
 
     t.diagnostic(`load: ${proxy.loadEvents} events, received at ${rate.toFixed(0)} events/s`);
-    t.diagnostic(`heap: ${early.bytes} bytes after ${earlySeconds} s, ${late.bytes} after ${seconds} s (${(late.bytes / early.bytes).toFixed(2)} times)`);
+    t.diagnostic(
+      `heap: ${early.bytes} bytes after ${earlySeconds} s, ${late.bytes} after ${seconds} s (${(late.bytes / early.bytes).toFixed(2)} times)`,
+    );
     t.diagnostic(`DOM nodes: ${early.nodes}, then ${late.nodes}`);
     assert.equal(proxy.loadEvents, seconds * EVENTS_PER_S, bench.output);
     const onPage = (await counted()) - before;
-    assert.ok(onPage >= 0.9 * seconds * EVENTS_PER_S, `the page received ${onPage} of ${seconds * EVENTS_PER_S} events`);
+    assert.ok(
+      onPage >= 0.9 * seconds * EVENTS_PER_S,
+      `the page received ${onPage} of ${seconds * EVENTS_PER_S} events`,
+    );
     assert.ok(late.bytes <= early.bytes * HEAP_GROWTH_MAX);
     // The heap of JavaScript does not include the nodes of the document.
     assert.ok(late.nodes <= early.nodes * HEAP_GROWTH_MAX);

@@ -25,15 +25,33 @@ function expectation({ name, bytes, chain, memory, producer, ...expected }) {
 /** Renders a report with the field names of the vectors. */
 function verdict(report) {
   if (!report.ok) return { expect: report.code };
-  const names = ['certified_epoch', 'certified_height', 'epoch', 'height', 'index', 'item', 'kind', 'memory_after', 'payload_left_out', 'producer_check', 'time_us'];
+  const names = [
+    'certified_epoch',
+    'certified_height',
+    'epoch',
+    'height',
+    'index',
+    'item',
+    'kind',
+    'memory_after',
+    'payload_left_out',
+    'producer_check',
+    'time_us',
+  ];
   const expect = report.retired_epoch === null ? 'verified' : 'rests on retired keys';
-  return { ...Object.fromEntries(names.map((name) => [name, report[name]])), outcome: report.outcome.code, expect };
+  return {
+    ...Object.fromEntries(names.map((name) => [name, report[name]])),
+    outcome: report.outcome.code,
+    expect,
+  };
 }
 
 /** Runs in the page. */
 async function verifyInPage({ bytes, chain, memory, producer }) {
   const { loadVerifier } = await import('/console/verifier.js');
-  globalThis.verifier ??= await loadVerifier(new Uint8Array(await (await fetch('/console/verifier.wasm')).arrayBuffer()));
+  globalThis.verifier ??= await loadVerifier(
+    new Uint8Array(await (await fetch('/console/verifier.wasm')).arrayBuffer()),
+  );
   const receipt = Uint8Array.from(bytes.match(/../g) ?? [], (pair) => parseInt(pair, 16));
   const begin = performance.now();
   const report = globalThis.verifier.receipt(receipt, chain, { memory, producer });
@@ -52,7 +70,9 @@ export const tests = {
   async 'the pages have at most 200 KB, compressed and without the module'(t) {
     const { cluster } = await shared();
     const names = readdirSync(new URL('node/console', ROOT)).filter((name) => /\.(js|css)$/.test(name));
-    const files = await Promise.all(['/', ...names.map((name) => `/console/${name}`)].map((path) => served(cluster, path)));
+    const files = await Promise.all(
+      ['/', ...names.map((name) => `/console/${name}`)].map((path) => served(cluster, path)),
+    );
     const total = files.reduce((sum, file) => sum + gzipSync(file).length, 0);
     t.diagnostic(`pages: ${files.length} files, ${total} bytes compressed`);
     assert.ok(total <= PAGES_BYTES_MAX);
@@ -67,10 +87,16 @@ export const tests = {
     for (const one of cases) {
       const { report, ms } = await tab.page.evaluate(verifyInPage, one);
       assert.deepEqual(expectation(verdict(report)), expectation(one), one.name);
-      assert.equal(report.steps.some((step) => step.state === 'failed'), !report.ok, one.name);
+      assert.equal(
+        report.steps.some((step) => step.state === 'failed'),
+        !report.ok,
+        one.name,
+      );
       if (report.ok) times.push(ms);
     }
     const median = times.sort((a, b) => a - b)[times.length >> 1];
-    t.diagnostic(`receipts: ${cases.length} cases, ${times.length} accepted, median ${median.toFixed(1)} ms for each`);
+    t.diagnostic(
+      `receipts: ${cases.length} cases, ${times.length} accepted, median ${median.toFixed(1)} ms for each`,
+    );
   },
 };

@@ -25,7 +25,9 @@ async function openFile(suffix = '') {
 const hashField = (tab) => tab.page.getByRole('textbox', { name: 'Genesis hash' });
 
 function drop(tab, bytes) {
-  return tab.page.locator('input[type=file]').setInputFiles({ name: 'event.cmr', mimeType: 'application/octet-stream', buffer: bytes });
+  return tab.page
+    .locator('input[type=file]')
+    .setInputFiles({ name: 'event.cmr', mimeType: 'application/octet-stream', buffer: bytes });
 }
 
 /** Opens the file, and checks `bytes` against `genesis`. */
@@ -38,11 +40,16 @@ async function check(genesis, bytes) {
 
 /** Drops files on the window, as a user does. */
 async function dropOnWindow(tab, ...files) {
-  const dataTransfer = await tab.page.evaluateHandle((contents) => {
-    const transfer = new DataTransfer();
-    contents.forEach((bytes, index) => transfer.items.add(new File([Uint8Array.from(bytes)], `${index}.cmr`)));
-    return transfer;
-  }, files.map((bytes) => [...bytes]));
+  const dataTransfer = await tab.page.evaluateHandle(
+    (contents) => {
+      const transfer = new DataTransfer();
+      contents.forEach((bytes, index) =>
+        transfer.items.add(new File([Uint8Array.from(bytes)], `${index}.cmr`)),
+      );
+      return transfer;
+    },
+    files.map((bytes) => [...bytes]),
+  );
   await tab.main.dispatchEvent('drop', { dataTransfer });
 }
 
@@ -80,12 +87,18 @@ export const tests = {
     await hashField(tab).fill('ab'.repeat(32));
     await tab.concludes('The file is unproven.');
     await tab.page.getByText('All 12 verification steps').click();
-    await tab.shows(/^2\. .*:\W*passed$/m, /^3\. .*:\W*fails \(genesis\.other\)$/m, /^4\. .*:\W*not reached$/m);
+    await tab.shows(
+      /^2\. .*:\W*passed$/m,
+      /^3\. .*:\W*fails \(genesis\.other\)$/m,
+      /^4\. .*:\W*not reached$/m,
+    );
     assert.equal(await tab.main.locator('.ok').count(), 0);
   },
 
   async 'a receipt on retired keys is unverified, even if only a later file of the drop shows that'() {
-    const forged = receiptCase('three epochs: another past made with stolen keys, epoch changes hidden, nothing remembered');
+    const forged = receiptCase(
+      'three epochs: another past made with stolen keys, epoch changes hidden, nothing remembered',
+    );
     const tab = await check(forged.chain, forged.bytes);
     await tab.concludes('The receipt is verified.');
     await dropOnWindow(tab, forged.bytes, receiptCase('three epochs: of the newest').bytes);
@@ -97,11 +110,15 @@ export const tests = {
 
   async 'the rejection of one copy does not read as final'() {
     const { chain, bytes } = receiptCase('an outcome of class author');
-    await (await check(chain, bytes)).shows('authn.deny.revoked', 'Another copy may have been applied later.');
+    await (
+      await check(chain, bytes)
+    ).shows('authn.deny.revoked', 'Another copy may have been applied later.');
   },
 
   async 'a receipt without its payload verifies and says so'() {
-    const { chain, bytes } = receiptCase(receiptCases().find((one) => one.payload_left_out && one.expect === 'verified').name);
+    const { chain, bytes } = receiptCase(
+      receiptCases().find((one) => one.payload_left_out && one.expect === 'verified').name,
+    );
     const tab = await check(chain, bytes);
     await tab.concludes('The receipt is verified.');
     await tab.shows('leaves out the payload');

@@ -26,24 +26,73 @@ const COMPLETE = 'The list of rules is proven complete for all tenants.';
 
 /** The texts that each page must show. */
 const CONTENT = {
-  overview: [/^\d+ rules are in force\.$/m, '4 of 4 validators are online', 'New blocks', 'Top attackers', ATTACKER, 'Top detectors', 'edge-1', 'Silent agents', COMPLETE],
+  overview: [
+    /^\d+ rules are in force\.$/m,
+    '4 of 4 validators are online',
+    'New blocks',
+    'Top attackers',
+    ATTACKER,
+    'Top detectors',
+    'edge-1',
+    'Silent agents',
+    COMPLETE,
+  ],
   events: [BYSTANDER, 'edge-1', /Live events: \d+ received since/, 'reported by the node, without proof'],
-  event: [TYPE, ATTACKER, '412 failed logins', 'edge-1', /signed/i, /ordered/i, /applied/i, /certified/i, /^Outbound records$/m,
-    'put the event into a batch', 'the file that cybermesh verify page writes', /This finding weighs [\d.]+ % in the score of/, 'rests on this event'],
-  subject: [`ip ${ATTACKER} is blocked for`, 'The rule dates from', 'edge-1', 'edge-2', 'acme', /^Why$/m, /^History$/m,
-    COMPLETE],
+  event: [
+    TYPE,
+    ATTACKER,
+    '412 failed logins',
+    'edge-1',
+    /signed/i,
+    /ordered/i,
+    /applied/i,
+    /certified/i,
+    /^Outbound records$/m,
+    'put the event into a batch',
+    'the file that cybermesh verify page writes',
+    /This finding weighs [\d.]+ % in the score of/,
+    'rests on this event',
+  ],
+  subject: [
+    `ip ${ATTACKER} is blocked for`,
+    'The rule dates from',
+    'edge-1',
+    'edge-2',
+    'acme',
+    /^Why$/m,
+    /^History$/m,
+    COMPLETE,
+  ],
   case: [CASE, TYPE, ATTACKER, 'edge-2'],
   block: [TYPE, ATTACKER, 'edge-1'],
   rules: [ATTACKER, DENIED, REASON, COMPLETE],
-  validators: ['node-1', 'node-2', 'node-3', 'node-4', /epoch/i, '4 of 4 validators are online; 3 are needed.', 'in step', /Protocol version \d+ is active/, /protocol 1/],
-  health: [/disk/i, '4 of 4', '3 are needed', /Events per second since [\d-]+ \d\d:\d\d UTC/, /finality/i, 'Result'],
+  validators: [
+    'node-1',
+    'node-2',
+    'node-3',
+    'node-4',
+    /epoch/i,
+    '4 of 4 validators are online; 3 are needed.',
+    'in step',
+    /Protocol version \d+ is active/,
+    /protocol 1/,
+  ],
+  health: [
+    /disk/i,
+    '4 of 4',
+    '3 are needed',
+    /Events per second since [\d-]+ \d\d:\d\d UTC/,
+    /finality/i,
+    'Result',
+  ],
 };
 
 function pageTest(name) {
   return async () => {
     const { cluster, event } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    if (name === 'events') await cluster.send({ entity_value: BYSTANDER, severity_id: 2, confidence_bp: 100 });
+    if (name === 'events')
+      await cluster.send({ entity_value: BYSTANDER, severity_id: 2, confidence_bp: 100 });
     await tab.visit(routes(event)[name]);
     await tab.settled(name);
     await tab.shows(...CONTENT[name]);
@@ -55,13 +104,19 @@ function pageTest(name) {
       assert.ok((await tab.page.locator('.chart').boundingBox()).height > 0);
     }
     assert.equal((await tab.text()).split('A lying node can serve lying pages').length - 1, 1);
-    assert.doesNotMatch(await tab.text(), /(?<![\d:])\d\d:\d\d(:[\d.]+)?(?![\d:.]| UTC)/, 'each time has its zone');
+    assert.doesNotMatch(
+      await tab.text(),
+      /(?<![\d:])\d\d:\d\d(:[\d.]+)?(?![\d:.]| UTC)/,
+      'each time has its zone',
+    );
     await expectAccessible(tab, name);
   };
 }
 
 export const tests = {
-  ...Object.fromEntries(Object.keys(CONTENT).map((name) => [`${name} shows its data and is accessible`, pageTest(name)])),
+  ...Object.fromEntries(
+    Object.keys(CONTENT).map((name) => [`${name} shows its data and is accessible`, pageTest(name)]),
+  ),
 
   async 'an event names its outbound records'() {
     const { cluster, event } = await shared();
@@ -75,42 +130,70 @@ export const tests = {
 
   async 'the score has a forecast and weights, and keeps the strongest finding of each producer'() {
     const { cluster } = await shared();
-    for (const confidence_bp of [9000, 3000]) await cluster.send({ entity_value: '192.0.2.45', confidence_bp, title: `Confidence ${confidence_bp}` });
+    for (const confidence_bp of [9000, 3000])
+      await cluster.send({ entity_value: '192.0.2.45', confidence_bp, title: `Confidence ${confidence_bp}` });
     await cluster.send({ entity_value: '192.0.2.45', severity_id: 2, title: 'A weak finding' }, 'edge-2');
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await tab.visit(`/subject/ip/${ATTACKER}`);
     assert.match(await tab.heading(), /^ip 203\.0\.113\.66 is blocked for tenant acme until .* UTC\.$/);
     await tab.shows(/The score is [\d.]+\s?%, and 2 producers count\. The weight of a finding halves every/);
-    assert.match(await tab.page.locator('.chart .curve.dashed').getAttribute('d'), /^M[\d.]+ .*L(99\.\d+|100) /);
-    assert.match(await tab.page.locator('td[data-label="Weight now"]').first().innerText(), /^[1-9][\d.]*\s?%$/);
+    assert.match(
+      await tab.page.locator('.chart .curve.dashed').getAttribute('d'),
+      /^M[\d.]+ .*L(99\.\d+|100) /,
+    );
+    assert.match(
+      await tab.page.locator('td[data-label="Weight now"]').first().innerText(),
+      /^[1-9][\d.]*\s?%$/,
+    );
     await tab.visit('/subject/ip/192.0.2.45');
     await tab.shows('1 producer counts.', 'too weak for its producer to count');
-    assert.deepEqual(await tab.page.locator('td[data-label=Finding]').allInnerTexts(), ['Confidence 9000', 'A weak finding']);
+    assert.deepEqual(await tab.page.locator('td[data-label=Finding]').allInnerTexts(), [
+      'Confidence 9000',
+      'A weak finding',
+    ]);
   },
 
   async 'the conclusion names every tenant that blocks a subject, and a tenant proves only its own rules'(t) {
     const cluster = await ownCluster(t, '--operator');
     const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
     await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'globex', ...keys);
-    for (const tenant of ['acme', 'globex']) await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--tenant', tenant);
+    for (const tenant of ['acme', 'globex'])
+      await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--tenant', tenant);
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));
     await tab.visit(`/subject/ip/${DENIED}`);
     await tab.concludes(`ip ${DENIED} is blocked for tenants acme and globex.`);
 
-    const proxy = await startProxy(cluster.origin, { authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim()}` });
+    const proxy = await startProxy(cluster.origin, {
+      authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim()}`,
+    });
     const viewer = await openConsole(proxy.origin, cluster.genesis);
     await viewer.visit('/rules');
-    await viewer.shows('1 rule is in force.', 'proven complete for tenant globex. It leaves out the rules of other tenants.');
+    await viewer.shows(
+      '1 rule is in force.',
+      'proven complete for tenant globex. It leaves out the rules of other tenants.',
+    );
     assert.ok(!proxy.requests.some(({ path }) => path.includes('acme')));
   },
 
   async 'a rule and a denied event name their policy'(t) {
     const cluster = await ownCluster(t);
     writeFileSync(join(cluster.folder, 'ssh.yaml'), POLICY);
-    await cluster.ask('policy', 'add', 'ssh.yaml', '--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key');
+    await cluster.ask(
+      'policy',
+      'add',
+      'ssh.yaml',
+      '--key',
+      'administrators/admin-1.key',
+      '--key',
+      'administrators/admin-2.key',
+    );
     const fired = await cluster.send({ entity_value: DENIED, title: MARKUP, labels: { service: 'ssh' } });
-    const denied = await cluster.send({ entity_value: DENIED, labels: { service: 'crm' } }, 'edge-1', 'policy.denied');
+    const denied = await cluster.send(
+      { entity_value: DENIED, labels: { service: 'crm' } },
+      'edge-1',
+      'policy.denied',
+    );
     const cause = 'policy acme/ssh revision 1, clause guessing: 1 event, offence 1';
     const tab = await openConsole(cluster.origin, cluster.genesis);
     for (const [route, text] of [
@@ -195,7 +278,11 @@ export const tests = {
     await tab.page.getByRole('link', { name: 'Save the receipt' }).click();
     const file = join(scratch, 'saved.cmr');
     await (await download).saveAs(file);
-    assert.ok((await run(scratch, '--output', 'json', 'verify', 'receipt', file, '--genesis', cluster.genesis)).includes(event.id));
+    assert.ok(
+      (
+        await run(scratch, '--output', 'json', 'verify', 'receipt', file, '--genesis', cluster.genesis)
+      ).includes(event.id),
+    );
   },
 
   async 'markup in every free text appears as text'() {
@@ -207,7 +294,9 @@ export const tests = {
       assert.equal(await tab.page.locator('img, [onerror]').count(), 0);
     }
     await tab.visit('/events');
-    const trace = Object.fromEntries(['correlation_id', 'user', 'tenant_user', 'device'].map((field) => [field, marked(field)]));
+    const trace = Object.fromEntries(
+      ['correlation_id', 'user', 'tenant_user', 'device'].map((field) => [field, marked(field)]),
+    );
     const event = await cluster.send({
       entity_kind: 'process',
       entity_value: marked('subject'),
@@ -222,9 +311,29 @@ export const tests = {
     await expectText('subject');
     await cluster.ask('rule', 'deny', marked('subject'), '--kind', 'process', '--reason', marked('reason'));
     for (const [route, ...fields] of [
-      [`/event/${event.id}`, 'subject', 'correlation_id', 'payload', 'urn:', 'user', 'tenant_user', 'device', 'device_id', 'title', 'label', 'traceparent', 'text/'],
+      [
+        `/event/${event.id}`,
+        'subject',
+        'correlation_id',
+        'payload',
+        'urn:',
+        'user',
+        'tenant_user',
+        'device',
+        'device_id',
+        'title',
+        'label',
+        'traceparent',
+        'text/',
+      ],
       [`/subject/process/${encodeURIComponent(marked('subject'))}`, 'subject', 'title', 'reason'],
-      [`/case/${encodeURIComponent(marked('correlation_id'))}`, 'correlation_id', 'subject', 'urn:', 'status'],
+      [
+        `/case/${encodeURIComponent(marked('correlation_id'))}`,
+        'correlation_id',
+        'subject',
+        'urn:',
+        'status',
+      ],
       [`/block/${event.height}`, 'subject'],
       ['/rules', 'subject', 'reason'],
       ['/', 'subject', 'reason'],
@@ -234,7 +343,9 @@ export const tests = {
     }
     await tab.load('verify.html');
     await tab.page.getByRole('textbox', { name: 'Genesis hash' }).fill(cluster.genesis);
-    await tab.page.locator('input[type=file]').setInputFiles({ name: marked('file'), mimeType: 'text/html', buffer: readFileSync(event.receipt) });
+    await tab.page
+      .locator('input[type=file]')
+      .setInputFiles({ name: marked('file'), mimeType: 'text/html', buffer: readFileSync(event.receipt) });
     await expectText('subject', 'file');
   },
 };

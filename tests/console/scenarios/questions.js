@@ -30,12 +30,34 @@ const data = lazy(async () => {
   // The load on the shared cluster leaves no detector silent.
   const cluster = await devCluster();
   writeFileSync(join(cluster.folder, 'probes.yaml'), POLICY);
-  await cluster.ask('policy', 'add', 'probes.yaml', '--shadow', '--reason', `trial${MARKUP}`, ...ADMINISTRATORS);
-  const probe = { type: TYPE, entity_value: PROBER, severity_id: 2, confidence_bp: 1000, title: 'Probe of port 22' };
+  await cluster.ask(
+    'policy',
+    'add',
+    'probes.yaml',
+    '--shadow',
+    '--reason',
+    `trial${MARKUP}`,
+    ...ADMINISTRATORS,
+  );
+  const probe = {
+    type: TYPE,
+    entity_value: PROBER,
+    severity_id: 2,
+    confidence_bp: 1000,
+    title: 'Probe of port 22',
+  };
   for (let count = 0; count < 2; count += 1) await cluster.send(probe);
-  const wrong = await cluster.send({ ...probe, entity_value: '192.0.2.202', title: FORMULA, labels: { site: 'fra' } }, 'edge-2');
+  const wrong = await cluster.send(
+    { ...probe, entity_value: '192.0.2.202', title: FORMULA, labels: { site: 'fra' } },
+    'edge-2',
+  );
   await cluster.ask('event', 'judge', wrong.id, 'false-positive');
-  await eventually(async () => assert.equal((await cluster.get('/v1/audit?log=chain&kinds=verdict&order=newest')).lines[0].object, wrong.id));
+  await eventually(async () =>
+    assert.equal(
+      (await cluster.get('/v1/audit?log=chain&kinds=verdict&order=newest')).lines[0].object,
+      wrong.id,
+    ),
+  );
   return cluster;
 });
 
@@ -48,9 +70,11 @@ async function open(route) {
 }
 
 const rows = (tab) => tab.page.locator('#page tbody tr');
-const cell = (tab, row, column) => rows(tab).filter({ hasText: row }).locator(`td[data-label="${column}"]`).innerText();
+const cell = (tab, row, column) =>
+  rows(tab).filter({ hasText: row }).locator(`td[data-label="${column}"]`).innerText();
 /** Makes the node answer each search with pages of two events. */
-const inPagesOfTwo = (path) => (path.startsWith('/v1/events?') ? `${path.replace(/&page_size=\d+/, '')}&page_size=2` : path);
+const inPagesOfTwo = (path) =>
+  path.startsWith('/v1/events?') ? `${path.replace(/&page_size=\d+/, '')}&page_size=2` : path;
 
 function flip(parent, field) {
   const bytes = Buffer.from(parent[field], 'base64');
@@ -61,8 +85,23 @@ function flip(parent, field) {
 /** The route of each page, and the texts that it must show. */
 const CONTENT = {
   search: [SEARCH, '3 events match in the last 24 h.', 'Probe of port 22', '2 times', 'edge-1', FORMULA],
-  detectors: ['/detectors', /\d+ of \d+ detectors (is|are) silent\./, 'edge-1', '1 false positive', 'mail-1', 'never, or pruned'],
-  policies: ['/policies', 'runs as a shadow', 'acme/probes', 'block after 2 matches in 10 min', 'it would have made 1 rule', PROBER, `trial${MARKUP}`],
+  detectors: [
+    '/detectors',
+    /\d+ of \d+ detectors (is|are) silent\./,
+    'edge-1',
+    '1 false positive',
+    'mail-1',
+    'never, or pruned',
+  ],
+  policies: [
+    '/policies',
+    'runs as a shadow',
+    'acme/probes',
+    'block after 2 matches in 10 min',
+    'it would have made 1 rule',
+    PROBER,
+    `trial${MARKUP}`,
+  ],
   audit: ['/audit?show=governance', 'governance: set policy', 'acme/probes', `trial${MARKUP}`],
 };
 
@@ -72,7 +111,10 @@ function pageTest([name, [route, ...texts]]) {
     await tab.settled(name);
     await tab.shows(...texts, 'reported by the node, without proof');
     assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object|[0-9a-f]{64}/);
-    assert.equal(await tab.page.locator('#page :is(img, [data-proof=verified], [data-proof=failed])').count(), 0);
+    assert.equal(
+      await tab.page.locator('#page :is(img, [data-proof=verified], [data-proof=failed])').count(),
+      0,
+    );
     await expectAccessible(tab, name);
   }
   return [`${name} shows its data as the node's word, and is accessible`, body];
@@ -105,7 +147,8 @@ export const tests = {
     await tab.shows(/^2 events match from/m, 'Fold repeated events');
     assert.equal(await rows(tab).count(), 2);
     proxy.redirect = inPagesOfTwo;
-    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/top/') && (json.as_of.complete_since = new Date(1e12));
+    proxy.rewrite = ({ path, json }) =>
+      path.startsWith('/v1/top/') && (json.as_of.complete_since = new Date(1e12));
     await tab.visit(`${SEARCH}&fold=no`);
     await tab.shows('At least 3 events match', 'complete only since 2001-09-09 01:46:40 UTC');
     assert.equal(await rows(tab).count(), 2);
@@ -128,7 +171,12 @@ export const tests = {
     const [csv, printedCsv] = await both('Export CSV', 'csv');
     assert.ok(csv.includes(`"'=cmd|""x"",${MARKUP}"`), csv);
     assert.equal(csv, printedCsv);
-    const [lines, printedLines] = (await both('Export JSON lines', 'jsonl')).map((text) => text.trim().split('\n').map((line) => JSON.parse(line)));
+    const [lines, printedLines] = (await both('Export JSON lines', 'jsonl')).map((text) =>
+      text
+        .trim()
+        .split('\n')
+        .map((line) => JSON.parse(line)),
+    );
     assert.equal(lines[0].event.title, FORMULA);
     assert.deepEqual(lines, printedLines);
   },
@@ -143,12 +191,25 @@ export const tests = {
       await tab.main.locator(`[data-proof=${proof}]`).first().waitFor();
       return [before, await tab.text()];
     }
-    const forge = (one) => Object.assign(one, { producer_name: 'forged', event: { ...one.event, title: 'forged' } });
-    const [listed, proven] = await verifyWith(({ path, json }) => path.startsWith('/v1/events?') && json.events.forEach(forge), 'verified');
-    assert.ok(listed.includes('forged') && !proven.includes('forged') && proven.includes('Probe of port 22'), proven);
-    const [, refused] = await verifyWith(({ path, json }) => path.startsWith('/v1/events/') && flip(json.proof, 'receipt'), 'failed');
+    const forge = (one) =>
+      Object.assign(one, { producer_name: 'forged', event: { ...one.event, title: 'forged' } });
+    const [listed, proven] = await verifyWith(
+      ({ path, json }) => path.startsWith('/v1/events?') && json.events.forEach(forge),
+      'verified',
+    );
+    assert.ok(
+      listed.includes('forged') && !proven.includes('forged') && proven.includes('Probe of port 22'),
+      proven,
+    );
+    const [, refused] = await verifyWith(
+      ({ path, json }) => path.startsWith('/v1/events/') && flip(json.proof, 'receipt'),
+      'failed',
+    );
     assert.ok(!refused.includes('Probe of port 22') && !refused.includes('is proven'), refused);
-    const [, nameless] = await verifyWith(({ path, json }) => path.startsWith('/v1/events/') && flip(json.proof.rows, 1), 'failed');
+    const [, nameless] = await verifyWith(
+      ({ path, json }) => path.startsWith('/v1/events/') && flip(json.proof.rows, 1),
+      'failed',
+    );
     assert.ok(!nameless.includes('edge-1'), nameless);
   },
 
@@ -164,10 +225,20 @@ export const tests = {
 
   async 'a detector with recent events and a dead source is not shown as alive'() {
     const { proxy, tab } = await open('/health');
-    const report = { reported_at: new Date().toISOString(), read: 207, filtered: 207, refused: 0, dropped: 0, unread_age_ms: 0 };
+    const report = {
+      reported_at: new Date().toISOString(),
+      read: 207,
+      filtered: 207,
+      refused: 0,
+      dropped: 0,
+      unread_age_ms: 0,
+    };
     proxy.rewrite = ({ path, json }) => {
       if (!path.startsWith('/v1/detectors')) return;
-      json.detectors.find(({ name }) => name === 'edge-2').sources = [{ ...report, name: 'web-1/sshd', state: 'healthy' }, { ...report, name: 'web-1/zeek', state: 'stale' }];
+      json.detectors.find(({ name }) => name === 'edge-2').sources = [
+        { ...report, name: 'web-1/sshd', state: 'healthy' },
+        { ...report, name: 'web-1/zeek', state: 'stale' },
+      ];
     };
     await tab.visit('/detectors');
     const states = rows(tab).filter({ hasText: 'edge-2' }).locator('td[data-label=State]');
@@ -177,23 +248,45 @@ export const tests = {
 
   async 'the audit page names an analyst only with a proof, and finds a refusal'() {
     const { cluster, proxy, tab } = await open('/audit');
-    const details = () => rows(tab).filter({ hasText: 'verdict: false positive' }).first().locator('td[data-label=Details]');
+    const details = () =>
+      rows(tab).filter({ hasText: 'verdict: false positive' }).first().locator('td[data-label=Details]');
     assert.equal(await details().innerText(), 'by operator');
     proxy.rewrite = ({ path, json }) => path.startsWith('/v1/state/key/') && flip(json.proof.rows, 0);
     await tab.visit('/audit');
     assert.equal(await details().locator('[data-proof=failed]').count(), 1);
-    assert.equal((await fetch(`${cluster.origin}/v1/status`, { headers: { authorization: 'Bearer wrong' } })).status, 401);
+    assert.equal(
+      (await fetch(`${cluster.origin}/v1/status`, { headers: { authorization: 'Bearer wrong' } })).status,
+      401,
+    );
     await tab.visitUntil('/audit?show=refused', /authn\.deny/);
     assert.equal(await tab.page.locator('#page td .ok').count(), 0);
   },
 
   async 'markup in any text of a node appears as text, and no command runs it'() {
     const { proxy, tab } = await open('/health');
-    const free = ['name', 'tenant', 'policy', 'reason', 'held', 'value', 'title', 'producer_name', 'principal', 'object', 'method', 'result', 'unit', 'id'];
+    const free = [
+      'name',
+      'tenant',
+      'policy',
+      'reason',
+      'held',
+      'value',
+      'title',
+      'producer_name',
+      'principal',
+      'object',
+      'method',
+      'result',
+      'unit',
+      'id',
+    ];
     proxy.rewrite = (answer) => {
       if (!/^\/v1\/(events\?|detectors|policies|rules\/pending|audit)/.test(answer.path)) return;
       answer.json = JSON.parse(JSON.stringify(answer.json), (name, value) =>
-        (free.includes(name) && typeof value === 'string' && (name !== 'id' || answer.path.includes('pending')) ? `${MARKUP}';evil` : value));
+        free.includes(name) && typeof value === 'string' && (name !== 'id' || answer.path.includes('pending'))
+          ? `${MARKUP}';evil`
+          : value,
+      );
     };
     proxy.redirect = (path) => path.replace(/tenant=[^&]*evil&/, '');
     for (const route of [SEARCH, '/detectors', '/policies', '/audit', '/audit?show=node']) {
@@ -207,7 +300,9 @@ export const tests = {
   async 'the copied command approves the rule that a shadow proposes'() {
     const { cluster, tab } = await open('/policies');
     assert.equal(await cell(tab, 'probing', 'Matches of this revision'), '3');
-    const [, ...words] = (await tab.page.locator('.command code', { hasText: PROBER }).innerText()).split(' ');
+    const [, ...words] = (await tab.page.locator('.command code', { hasText: PROBER }).innerText()).split(
+      ' ',
+    );
     await cluster.ask(...words);
     await tab.visitUntil('/policies', /The shadow has no pending rule/);
     await tab.visit('/rules');

@@ -13,10 +13,15 @@ const START_URL = /(http:\/\/[\d.:]+)\/(#genesis=([0-9a-f]{64})&token=([\w-]+))/
 
 /** Returns the status of node-1's answer to a client with these files of `client/`, or `refused`. */
 function statusWith(cluster, files) {
-  const tls = Object.entries(files).map(([option, name]) => [option, readFileSync(join(cluster.folder, 'client', name))]);
+  const tls = Object.entries(files).map(([option, name]) => [
+    option,
+    readFileSync(join(cluster.folder, 'client', name)),
+  ]);
   return new Promise((resolve) => {
     const url = `${cluster.origin.replace('http:', 'https:')}/v1/status`;
-    get(url, Object.fromEntries(tls), (response) => resolve(response.resume().statusCode)).on('error', () => resolve('refused'));
+    get(url, Object.fromEntries(tls), (response) => resolve(response.resume().statusCode)).on('error', () =>
+      resolve('refused'),
+    );
   });
 }
 

@@ -8,19 +8,33 @@ const WIDTHS = [1280, 390];
 
 /** Runs in the page. Without `preload`, axe fetches no style sheet, which the policy would report. */
 async function axeViolations(tags) {
-  const { violations, passes } = await globalThis.axe.run({ runOnly: tags, preload: false, resultTypes: ['violations'] });
-  if (!passes.some((rule) => rule.id === 'color-contrast')) return ['axe measured no contrast', ...violations.map((rule) => rule.id)];
-  return violations.flatMap((rule) => rule.nodes.slice(0, 3).map((node) => `${rule.id}: ${node.html}: ${node.failureSummary}`));
+  const { violations, passes } = await globalThis.axe.run({
+    runOnly: tags,
+    preload: false,
+    resultTypes: ['violations'],
+  });
+  if (!passes.some((rule) => rule.id === 'color-contrast'))
+    return ['axe measured no contrast', ...violations.map((rule) => rule.id)];
+  return violations.flatMap((rule) =>
+    rule.nodes.slice(0, 3).map((node) => `${rule.id}: ${node.html}: ${node.failureSummary}`),
+  );
 }
 
 /** Runs in the page. The function notes each element that gets the focus, and returns the number of controls. */
 function watchFocus() {
-  const selector = 'a[href], button, input, select, textarea, summary, [role=button], [role=link], [tabindex="0"]';
-  const controls = () => [...document.querySelectorAll(selector)].filter((one) => !one.disabled && one.checkVisibility({ visibilityProperty: true }));
+  const selector =
+    'a[href], button, input, select, textarea, summary, [role=button], [role=link], [tabindex="0"]';
+  const controls = () =>
+    [...document.querySelectorAll(selector)].filter(
+      (one) => !one.disabled && one.checkVisibility({ visibilityProperty: true }),
+    );
   // A page that refreshes replaces its elements, so a control is known by its position.
   const reached = new Set();
   addEventListener('keyup', () => reached.add(controls().indexOf(document.activeElement)));
-  globalThis.unreached = () => controls().filter((_, index) => !reached.has(index)).map((one) => one.outerHTML.slice(0, 200));
+  globalThis.unreached = () =>
+    controls()
+      .filter((_, index) => !reached.has(index))
+      .map((one) => one.outerHTML.slice(0, 200));
   return controls().length;
 }
 
@@ -47,14 +61,22 @@ export async function expectAccessible({ page }, name) {
     for (const colorScheme of ['light', 'dark']) {
       await page.emulateMedia({ colorScheme, reducedMotion: 'reduce' });
       const found = await page.evaluate(axeViolations, WCAG_22_AA);
-      const excess = await page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth);
+      const excess = await page.evaluate(
+        () => document.documentElement.scrollWidth - document.documentElement.clientWidth,
+      );
       if (excess > 0) found.push(`the page scrolls sideways by ${excess} px`);
       // The short form presses Tab in only one scheme for each width.
       if (process.env.FULL === '1' || (colorScheme === 'dark') === (width === WIDTHS[1])) {
         found.push(...(await unreachedControls(page)).map((control) => `Tab does not reach ${control}`));
       }
       findings.push(...found.map((text) => `${name}, ${colorScheme}, ${width} px: ${text}`));
-      backgrounds.add(await page.evaluate(() => [document.documentElement, document.body].map((one) => getComputedStyle(one).backgroundColor).join()));
+      backgrounds.add(
+        await page.evaluate(() =>
+          [document.documentElement, document.body]
+            .map((one) => getComputedStyle(one).backgroundColor)
+            .join(),
+        ),
+      );
     }
   }
   assert.deepEqual(findings, []);

@@ -10,13 +10,21 @@ import { TIMEOUT_MS, eventually } from './wait.js';
 /** Loads an npm package. The packages are in the cache, outside the clone. */
 export const fromNpm = createRequire(join(process.env.CYBERMESH_CACHE, 'console', 'package.json'));
 
-const FLAGS = ['--disable-background-networking', '--disable-component-update', '--disable-sync', '--disable-quic', '--disable-gpu'];
+const FLAGS = [
+  '--disable-background-networking',
+  '--disable-component-update',
+  '--disable-sync',
+  '--disable-quic',
+  '--disable-gpu',
+];
 const tabs = [];
 let browser;
 
 function findChromium() {
   const name = process.env.CHROMIUM;
-  const found = process.env.PATH.split(delimiter).map((folder) => resolve(folder, name)).find(existsSync);
+  const found = process.env.PATH.split(delimiter)
+    .map((folder) => resolve(folder, name))
+    .find(existsSync);
   assert.ok(found, `${name} is not on the PATH: run \`sh scripts/setup.sh browser\`, or set CHROMIUM`);
   return found;
 }
@@ -101,7 +109,10 @@ export function contains(text, expected) {
 
 /** Opens an empty tab for `base`, which is an origin or the address of one file. `options` are those of Playwright. */
 export async function openTab(base, options = {}) {
-  browser ??= await fromNpm('playwright-core').chromium.launch({ executablePath: findChromium(), args: FLAGS });
+  browser ??= await fromNpm('playwright-core').chromium.launch({
+    executablePath: findChromium(),
+    args: FLAGS,
+  });
   const context = await browser.newContext({ viewport: { width: 1280, height: 900 }, ...options });
   context.setDefaultTimeout(TIMEOUT_MS);
   const tab = new Tab(await context.newPage(), base.startsWith('file:') ? base : `${base}/`);
@@ -114,7 +125,9 @@ export async function openTab(base, options = {}) {
   await context.exposeFunction('reportViolation', report);
   await context.addInitScript(() => {
     addEventListener('securitypolicyviolation', (event) => {
-      globalThis.reportViolation(`policy: ${event.violatedDirective} ${event.blockedURI} at ${event.sourceFile}:${event.lineNumber}`);
+      globalThis.reportViolation(
+        `policy: ${event.violatedDirective} ${event.blockedURI} at ${event.sourceFile}:${event.lineNumber}`,
+      );
     });
   });
   tabs.push(tab);
@@ -132,7 +145,10 @@ export async function openConsole(origin, genesis) {
 export async function closeTabs({ failed } = {}) {
   const closing = tabs.splice(0);
   for (const [index, { page }] of closing.entries()) {
-    if (failed) await page.screenshot({ path: join(logs, `${failed.replace(/\W+/g, '-')}-${index}.png`) }).catch(() => {});
+    if (failed)
+      await page
+        .screenshot({ path: join(logs, `${failed.replace(/\W+/g, '-')}-${index}.png`) })
+        .catch(() => {});
     await page.context().close();
   }
   assert.deepEqual([...new Set(closing.flatMap((tab) => tab.violations))], []);

@@ -14,7 +14,9 @@ const SETTINGS = { CYBERMESH_STORAGE__RESERVE_MIB: '256', CYBERMESH_ACCESS__LOCA
 /** Returns a server that does not keep the process alive, or nothing if the port is taken. */
 function listen(port) {
   return new Promise((resolve) => {
-    const server = createServer().unref().on('error', () => resolve());
+    const server = createServer()
+      .unref()
+      .on('error', () => resolve());
     server.listen(port, '127.0.0.1', () => resolve(server));
   });
 }
@@ -59,12 +61,23 @@ class Cluster {
   /** Signs a finding, sends it, and returns its id, its height and the file of its receipt. */
   async send(fields, producer = 'edge-1', outcome = 'event.applied') {
     const seq = ++this.#seq;
-    const [json, signed, receipt] = ['json', 'bin', 'cmr'].map((ending) => join(this.folder, `event-${seq}.${ending}`));
-    const event = { type: 'Anomaly.Detected.v1', network: 'cybermesh', tenant: 'acme', entity_kind: 'ip', severity_id: 5, confidence_bp: 9000 };
+    const [json, signed, receipt] = ['json', 'bin', 'cmr'].map((ending) =>
+      join(this.folder, `event-${seq}.${ending}`),
+    );
+    const event = {
+      type: 'Anomaly.Detected.v1',
+      network: 'cybermesh',
+      tenant: 'acme',
+      entity_kind: 'ip',
+      severity_id: 5,
+      confidence_bp: 9000,
+    };
     writeFileSync(json, JSON.stringify({ ...event, seq, ...fields }));
     await this.ask('event', 'sign', json, '--key', `producers/${producer}.key`, '--out', signed);
     // The command prints a rejection like any other outcome, but fails.
-    const sent = await this.ask('event', 'send', signed, '--receipt', receipt).catch((error) => JSON.parse(error.stdout || error.stderr));
+    const sent = await this.ask('event', 'send', signed, '--receipt', receipt).catch((error) =>
+      JSON.parse(error.stdout || error.stderr),
+    );
     assert.equal(sent.outcome, outcome, JSON.stringify(sent));
     const { id } = await this.ask('event', 'show', signed);
     const { height } = await eventually(() => this.get(`/v1/events/${id}`));

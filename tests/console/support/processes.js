@@ -16,7 +16,9 @@ export const scratch = mkdtempSync(join(tmpdir(), 'cybermesh-console-'));
 export const logs = process.env.LOGS ?? scratch;
 
 // Settings of the user's own cluster must not reach the cluster under test.
-const environment = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith('CYBERMESH_')));
+const environment = Object.fromEntries(
+  Object.entries(process.env).filter(([name]) => !name.startsWith('CYBERMESH_')),
+);
 environment.XDG_STATE_HOME = scratch;
 
 /** Runs a command in `folder` to its end, and returns its output. An exit code other than 0 throws. */

@@ -14,7 +14,14 @@ const servers = [];
  * `json` of an answer to `path`; `isDown` breaks every new connection.
  */
 export async function startProxy(target, extraHeaders = {}) {
-  const proxy = { redirect: (path) => path, rewrite() {}, isDown: false, requests: [], streams: new Set(), loadEvents: 0 };
+  const proxy = {
+    redirect: (path) => path,
+    rewrite() {},
+    isDown: false,
+    requests: [],
+    streams: new Set(),
+    loadEvents: 0,
+  };
 
   function relayStream(path, from, to) {
     const stream = { path };
@@ -31,7 +38,12 @@ export async function startProxy(target, extraHeaders = {}) {
   }
 
   async function relayAnswer(path, from, to) {
-    const { 'content-length': _length, 'transfer-encoding': _encoding, etag: _tag, ...headers } = from.headers;
+    const {
+      'content-length': _length,
+      'transfer-encoding': _encoding,
+      etag: _tag,
+      ...headers
+    } = from.headers;
     const answer = { path, status: from.statusCode, headers, body: await buffer(from) };
     if (headers['content-type']?.includes('json')) answer.json = JSON.parse(answer.body);
     await proxy.rewrite(answer);
@@ -44,11 +56,16 @@ export async function startProxy(target, extraHeaders = {}) {
     if (proxy.isDown) return to.destroy();
     proxy.requests.push({ method: incoming.method, path: incoming.url, headers: incoming.headers });
     const headers = { ...incoming.headers, ...extraHeaders };
-    const outgoing = request(target + proxy.redirect(incoming.url), { method: incoming.method, headers }, (from) => {
-      from.on('error', () => to.destroy());
-      if (from.headers['content-type']?.startsWith('text/event-stream')) relayStream(incoming.url, from, to);
-      else relayAnswer(incoming.url, from, to).catch(() => to.destroy());
-    });
+    const outgoing = request(
+      target + proxy.redirect(incoming.url),
+      { method: incoming.method, headers },
+      (from) => {
+        from.on('error', () => to.destroy());
+        if (from.headers['content-type']?.startsWith('text/event-stream'))
+          relayStream(incoming.url, from, to);
+        else relayAnswer(incoming.url, from, to).catch(() => to.destroy());
+      },
+    );
     outgoing.on('error', () => to.destroy());
     to.on('close', () => to.writableFinished || outgoing.destroy());
     incoming.pipe(outgoing);

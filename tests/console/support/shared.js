@@ -18,7 +18,12 @@ export const OTHER_TYPE = 'Anomaly.PortScan.v1';
 export const shared = lazy(async () => {
   const cluster = await devCluster();
   const firstValidators = await eventually(() => cluster.get('/v1/validators?proof=true'));
-  const attack = { type: TYPE, entity_value: ATTACKER, trace: { correlation_id: CASE }, payload_text: '412 failed logins' };
+  const attack = {
+    type: TYPE,
+    entity_value: ATTACKER,
+    trace: { correlation_id: CASE },
+    payload_text: '412 failed logins',
+  };
   const event = await cluster.send(attack, 'edge-1');
   await cluster.send(attack, 'edge-2');
   const otherEvent = await cluster.send({ type: OTHER_TYPE, entity_value: BYSTANDER, severity_id: 2 });

@@ -4,7 +4,9 @@ import { readFileSync } from 'node:fs';
 
 /** Returns the cases of the receipt suite. A byte field may be a repetition, or a splice of an earlier case. */
 export function receiptCases() {
-  const { cases } = JSON.parse(readFileSync(new URL('../../../proto/vectors/receipt.json', import.meta.url), 'utf8'));
+  const { cases } = JSON.parse(
+    readFileSync(new URL('../../../proto/vectors/receipt.json', import.meta.url), 'utf8'),
+  );
   for (const one of cases) {
     for (const [field, value] of Object.entries(one)) {
       if (value?.times !== undefined) one[field] = value.head + value.repeat.repeat(value.times) + value.tail;

@@ -46,7 +46,14 @@ def render(*values: str) -> dict[str, dict]:
     """Writes the config maps, and returns each pod by its name."""
     options = "".join(f" --set {value}" for value in (f"genesis={genesis}", *values))
     pods = {}
-    for item in filter(None, yaml.safe_load_all(sh(f"helm template mesh {HERE}/../../../deploy/helm/cybermesh -n security -f {HERE}/values.yaml {options}"))):
+    for item in filter(
+        None,
+        yaml.safe_load_all(
+            sh(
+                f"helm template mesh {HERE}/../../../deploy/helm/cybermesh -n security -f {HERE}/values.yaml {options}"
+            )
+        ),
+    ):
         name, spec = item["metadata"]["name"], item.get("spec", {})
         for file, text in item.get("data", {}).items():
             Path("objects", name).mkdir(exist_ok=True)
@@ -70,12 +77,17 @@ def volume(pod: str, spec: dict, name: str) -> str:
                 sh(f"install -D objects/{secret['name']}/{item['key']} {folder}/{item['path']}")
         if "sources" not in files:
             shutil.copytree(f"objects/{files.get('secretName') or files['name']}", folder, dirs_exist_ok=True)
-        sh(f"chown -R 0:{group} {folder}; chmod 755 {folder}; find {folder} -type f -exec chmod {files.get('defaultMode', 0o644):o} {{}} +")
+        sh(
+            f"chown -R 0:{group} {folder}; chmod 755 {folder}; find {folder} -type f -exec chmod {files.get('defaultMode', 0o644):o} {{}} +"
+        )
     return folder
 
 
 def launch(pod: str, spec: dict, container: dict, words: list[str] | None = None) -> subprocess.Popen:
-    variables = {one["name"]: one.get("value", pod + ".example" * spec.get("hostNetwork", False)) for one in container.get("env", [])}
+    variables = {
+        one["name"]: one.get("value", pod + ".example" * spec.get("hostNetwork", False))
+        for one in container.get("env", [])
+    }
 
     def expand(text: str) -> str:
         for name, value in variables.items():
@@ -83,17 +95,33 @@ def launch(pod: str, spec: dict, container: dict, words: list[str] | None = None
         return text
 
     root = "busybox" if container["image"].startswith("busybox") else IMAGE
-    script = [f"mount --bind {root} {root}", f"mount -t proc proc {root}/proc", f"mount --rbind /dev {root}/dev", f"mount --bind hosts {root}/etc/hosts"]
+    script = [
+        f"mount --bind {root} {root}",
+        f"mount -t proc proc {root}/proc",
+        f"mount --rbind /dev {root}/dev",
+        f"mount --bind hosts {root}/etc/hosts",
+    ]
     for mount in container["volumeMounts"]:
-        source, target = f"{volume(pod, spec, mount['name'])}/{expand(mount.get('subPathExpr', ''))}", f"{root}{mount['mountPath']}"
-        script += [f"mkdir -p {target}", f"mount --bind {'-r' * mount.get('readOnly', False)} {source} {target}"]
+        source, target = (
+            f"{volume(pod, spec, mount['name'])}/{expand(mount.get('subPathExpr', ''))}",
+            f"{root}{mount['mountPath']}",
+        )
+        script += [
+            f"mkdir -p {target}",
+            f"mount --bind {'-r' * mount.get('readOnly', False)} {source} {target}",
+        ]
     user = spec["securityContext"]["runAsUser"]
-    kept = "".join(f",+{name.lower()}" for name in container["securityContext"]["capabilities"].get("add", []))
+    kept = "".join(
+        f",+{name.lower()}" for name in container["securityContext"]["capabilities"].get("add", [])
+    )
     # The last three capabilities serve only `chroot`. The unprivileged pods lose them with their user.
     drop = f"setpriv --no-new-privs --bounding-set -all{kept},+sys_chroot,+setuid,+setgid {shutil.which('chroot')} --userspec {user}:{user} --groups {user} {root}"
     words = words or [*container.get("command", ["cybermesh"]), *container.get("args", [])]
     settings = shlex.join(f"{name}={value}" for name, value in variables.items())
-    script += [f"mount -o remount,bind,ro {root}", f"exec env -i PATH=/usr/bin LD_LIBRARY_PATH=/usr/lib {settings} {drop} {shlex.join(map(expand, words))}"]
+    script += [
+        f"mount -o remount,bind,ro {root}",
+        f"exec env -i PATH=/usr/bin LD_LIBRARY_PATH=/usr/lib {settings} {drop} {shlex.join(map(expand, words))}",
+    ]
     command = ["nsenter", f"--net=/run/netns/{pod}", "unshare", "--mount", "sh", "-ec", "\n".join(script)]
     return subprocess.Popen(command, stdout=open(f"{pod}.log", "a"), stderr=subprocess.STDOUT)
 
@@ -115,12 +143,21 @@ def start(pods: dict[str, dict], *names: str) -> None:
         running[pod] = launch(pod, pods[pod], pods[pod]["containers"][0])
     for pod in names:
         spec, container = pods[pod], pods[pod]["containers"][0]
-        for probe in (container[kind] for kind in ("startupProbe", "livenessProbe", "readinessProbe") if kind in container):
+        for probe in (
+            container[kind]
+            for kind in ("startupProbe", "livenessProbe", "readinessProbe")
+            if kind in container
+        ):
             if get := probe.get("httpGet"):
                 port = next(one["containerPort"] for one in container["ports"] if one["name"] == get["port"])
-                wait(f"{pod} answers {get['path']}", f"curl -fm 2 http://{addresses[pod]}:{port}{get['path']}")
+                wait(
+                    f"{pod} answers {get['path']}", f"curl -fm 2 http://{addresses[pod]}:{port}{get['path']}"
+                )
             else:
-                wait(f"{pod} is ready", holds=lambda: launch(pod, spec, container, probe["exec"]["command"]).wait() == 0)
+                wait(
+                    f"{pod} is ready",
+                    holds=lambda: launch(pod, spec, container, probe["exec"]["command"]).wait() == 0,
+                )
 
 
 def stop(pod: str) -> None:
@@ -142,7 +179,9 @@ sh(f"""mount -t tmpfs run /run; ip link set lo up; ip link add lan up type bridg
     install -D "$(command -v busybox)" busybox/usr/bin/busybox; for name in sh cp rm find chmod; do ln -s busybox busybox/usr/bin/$name; done
     for root in busybox {IMAGE}; do mkdir -p $root/proc $root/dev $root/etc; touch $root/etc/hosts; done
     echo 127.0.0.1 localhost >hosts; mount --bind hosts /etc/hosts; echo 'four words of a test' >passphrase""")
-threading.Thread(target=http.server.ThreadingHTTPServer(("10.9.0.1", 8080), Sink).serve_forever, daemon=True).start()
+threading.Thread(
+    target=http.server.ThreadingHTTPServer(("10.9.0.1", 8080), Sink).serve_forever, daemon=True
+).start()
 sh("""for name in mesh-0 mesh-1 mesh-2 mesh-3; do
         cybermesh card create $name --host $name.mesh.security.svc --home $name
         install -D -t objects/$name $name/keys/validator.key $name/tls/tls.key passphrase
@@ -163,9 +202,21 @@ sh(f"""register() {{ cybermesh auth register "$@" --ca chain/administrators/ca.k
     for secret in objects/mesh-gateway objects/*-bridge; do echo socket.keepalive.enable=true >$secret/kafka.properties; done""")
 pods = render()
 start(pods, *(pod for pod in pods if pod not in VALIDATORS))
-alert = {"signature": "ET EXPLOIT Log4j attempt", "category": "Attempted Administrator Privilege Gain", "severity": 1}
+alert = {
+    "signature": "ET EXPLOIT Log4j attempt",
+    "category": "Attempted Administrator Privilege Gain",
+    "severity": 1,
+}
 now = time.strftime("%FT%TZ", time.gmtime())
-record = {"timestamp": now, "event_type": "alert", "src_ip": "203.0.113.66", "dest_ip": "192.168.0.5", "proto": "TCP", "app_proto": "http", "alert": alert}
+record = {
+    "timestamp": now,
+    "event_type": "alert",
+    "src_ip": "203.0.113.66",
+    "dest_ip": "192.168.0.5",
+    "proto": "TCP",
+    "app_proto": "http",
+    "alert": alert,
+}
 Path("volumes/data-mesh-gateway-0/eve.json").write_text(json.dumps(record) + "\n")
 wait("the agent blocks the attacker", "ip netns exec mesh-agent nft list ruleset | grep 203.0.113.66")
 wait("the sink has the event", holds=lambda: any(b"203.0.113.66" in body for body in received))
@@ -177,7 +228,9 @@ for pod in VALIDATORS:
 stop("mesh-3")
 connect("mesh-3-rollback")
 rollback = render("rollback=mesh-3")["mesh-3-rollback"]
-assert launch("mesh-3-rollback", rollback, rollback["containers"][0]).wait() == 0, Path("mesh-3-rollback.log").read_text()
+assert launch("mesh-3-rollback", rollback, rollback["containers"][0]).wait() == 0, Path(
+    "mesh-3-rollback.log"
+).read_text()
 start(pods, "mesh-3")
 stop("mesh-3")
 shutil.rmtree("volumes/data-mesh-3")

@@ -16,7 +16,12 @@ os.environ["CYBERMESH_HOME"] = "cluster"
 
 
 def finding(address: str, **more) -> str:
-    fields = {"type": "Anomaly.Detected.v1", "entity_kind": "ip", "entity_value": address, "confidence_bp": 100}
+    fields = {
+        "type": "Anomaly.Detected.v1",
+        "entity_kind": "ip",
+        "entity_value": address,
+        "confidence_bp": 100,
+    }
     return json.dumps(fields | more) + "\n"
 
 
@@ -31,10 +36,25 @@ def a_first_start_logs_no_error() -> None:
 
 def bad_lines_are_named_and_use_no_number() -> None:
     good = finding("198.51.100.20")
-    bad = ["{\n", finding("198.51.100.300"), finding("::2", seq=1), finding("::2", tenant="globex"), "x" * 500_000 + "\n"]
+    bad = [
+        "{\n",
+        finding("198.51.100.300"),
+        finding("::2", seq=1),
+        finding("::2", tenant="globex"),
+        "x" * 500_000 + "\n",
+    ]
     bad += [finding("::2", entity_kind="ipv6"), finding("::2", created_at_ms=1_800_000_000)]
-    done = subprocess.run(["cybermesh", "event", "sign"], input="".join([good, "\n", *bad, good]), capture_output=True, text=True)
-    assert_equal((done.returncode, re.findall(r"^line (\d)", done.stderr, re.MULTILINE)), (2, list("3456789")), done.stderr)
+    done = subprocess.run(
+        ["cybermesh", "event", "sign"],
+        input="".join([good, "\n", *bad, good]),
+        capture_output=True,
+        text=True,
+    )
+    assert_equal(
+        (done.returncode, re.findall(r"^line (\d)", done.stderr, re.MULTILINE)),
+        (2, list("3456789")),
+        done.stderr,
+    )
     run([*KCAT, "-P", "-t", "ai.anomalies.v1"], input=done.stdout)
 
     def applied() -> list:
@@ -50,22 +70,52 @@ def the_json_topic_drops_no_mistake_silently() -> None:
     run([*KCAT, "-P", "-t", "ai.anomalies.json"], input=lines)
 
     def dlq(*arguments) -> dict:
-        return json.loads(run([*COMPOSE, "run", "--rm", "-T", "gateway", "dlq", *arguments, "--data", "/srv/client/producers", "--output", "json"]))
+        return json.loads(
+            run(
+                [
+                    *COMPOSE,
+                    "run",
+                    "--rm",
+                    "-T",
+                    "gateway",
+                    "dlq",
+                    *arguments,
+                    "--data",
+                    "/srv/client/producers",
+                    "--output",
+                    "json",
+                ]
+            )
+        )
 
     letters = until("both dead letters", lambda: len(found := dlq("list")["dead_letters"]) == 2 and found)
-    assert_equal(sorted(dlq("show", letter["name"])["record"] for letter in letters), sorted(lines.splitlines()))
+    assert_equal(
+        sorted(dlq("show", letter["name"])["record"] for letter in letters), sorted(lines.splitlines())
+    )
 
 
 def a_line_is_signed_before_the_input_ends() -> None:
     command = ["timeout", str(TIMEOUT_S), "cybermesh", "event", "sign"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1) as signer:
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
+    ) as signer:
         signer.stdin.write(finding("198.51.100.21"))
         assert_equal(ask("event", "show", "-", input=signer.stdout.readline())["seq"], 3)
 
 
 def the_kit_needs_no_program_and_works_beside_stock_stubs() -> None:
     protos = Path("proto/cybermesh").rglob("*.proto")
-    run([sys.executable, "-m", "grpc_tools.protoc", "-Iproto", "--python_out=.", "--grpc_python_out=.", *protos])
+    run(
+        [
+            sys.executable,
+            "-m",
+            "grpc_tools.protoc",
+            "-Iproto",
+            "--python_out=.",
+            "--grpc_python_out=.",
+            *protos,
+        ]
+    )
     stock = [sys.executable, "-B", "-c", Path(__file__).with_name("stock.py").read_text()]
     with_kit = os.environ | {"PATH": "", "PYTHONPATH": str(KIT)}
     for env in (os.environ, with_kit):
@@ -78,7 +128,18 @@ def the_kit_needs_no_program_and_works_beside_stock_stubs() -> None:
 
 
 def a_registered_folder_suffices_to_sign_and_send() -> None:
-    register = ["auth", "register", "shop", "--role", "producer", "--tenant", "acme", "--signs", "--ca", "administrators/ca.key"]
+    register = [
+        "auth",
+        "register",
+        "shop",
+        "--role",
+        "producer",
+        "--tenant",
+        "acme",
+        "--signs",
+        "--ca",
+        "administrators/ca.key",
+    ]
     run([*COMPOSE, "run", "cli", *register, *ADMINISTRATORS])
     run([*COMPOSE, "cp", "init:/srv/cluster/shop", "shop"])
     shop = os.environ | {"CYBERMESH_HOME": "shop"}
@@ -90,31 +151,69 @@ def a_registered_folder_suffices_to_sign_and_send() -> None:
 
 def the_gateway_names_a_missing_policy_and_a_wrong_token() -> None:
     run([*COMPOSE, "run", "cli", "policy", "disable", "crowdsec", *ADMINISTRATORS])
-    with Process(log := Path("gateway.log"), ["cybermesh", "gateway", "--crowdsec", "127.0.0.1:8080"]) as gateway:
-        gateway.until("the warning", lambda: all(text in log.read_text() for text in ("policy add crowdsec", "_listening")))
-        run(["curl", "-H", "authorization: Bearer wrong", "-d", "[]", "http://127.0.0.1:8080/crowdsec/v1/alerts"])
+    with Process(
+        log := Path("gateway.log"), ["cybermesh", "gateway", "--crowdsec", "127.0.0.1:8080"]
+    ) as gateway:
+        gateway.until(
+            "the warning",
+            lambda: all(text in log.read_text() for text in ("policy add crowdsec", "_listening")),
+        )
+        run(
+            [
+                "curl",
+                "-H",
+                "authorization: Bearer wrong",
+                "-d",
+                "[]",
+                "http://127.0.0.1:8080/crowdsec/v1/alerts",
+            ]
+        )
         gateway.until("the refusal", lambda: re.search("gateway_denied.*127.0.0.1", log.read_text()))
-    assert_in("applied", run([*COMPOSE, "run", "cli", "policy", "add", "crowdsec", *ADMINISTRATORS]), "the preset")
+    assert_in(
+        "applied", run([*COMPOSE, "run", "cli", "policy", "add", "crowdsec", *ADMINISTRATORS]), "the preset"
+    )
 
 
 def protoc_names_each_field_of_the_type_in_the_header() -> None:
-    lines = finding("198.51.100.24", created_at_ms=2**42) + finding("198.51.100.24", type="Evidence.Found.v1", payload_text="pcap")
+    lines = finding("198.51.100.24", created_at_ms=2**42) + finding(
+        "198.51.100.24", type="Evidence.Found.v1", payload_text="pcap"
+    )
     run([*KCAT, "-P", "-t", "ai.anomalies.v1"], input=run(["cybermesh", "event", "sign"], input=lines))
-    agent = ["agent", "--home", "agent", "--join", "cluster/agent.ticket", "--name", "web", "--file", "list", "--format", "plain"]
+    agent = [
+        "agent",
+        "--home",
+        "agent",
+        "--join",
+        "cluster/agent.ticket",
+        "--name",
+        "web",
+        "--file",
+        "list",
+        "--format",
+        "plain",
+    ]
     with Process(Path("agent.log"), ["cybermesh", *agent]) as agent:
         agent.until("the agent's list", Path("list").exists)
     for topic in ("agents", "audit", "commits", "dlq", "events", "evidence", "policy", "reputation"):
         first = f"{' '.join(KCAT)} -C -t control.{topic}.v1 -c 1"
         name = run(["sh", "-c", f"{first} -f %h"]).removeprefix("type=")
-        text = run(["sh", "-c", f"{first} -D '' | protoc -I proto --decode {name} cybermesh/control/v1/topics.proto"])
+        text = run(
+            ["sh", "-c", f"{first} -D '' | protoc -I proto --decode {name} cybermesh/control/v1/topics.proto"]
+        )
         assert_in("height: ", text, topic)
         assert_equal(re.findall(r"^ *\d+[: ].*", text, re.MULTILINE), [], f"fields of {topic} without a name")
 
 
 def reflection_knows_events_and_the_details_of_errors() -> None:
     grpcurl = 'grpcurl -cacert cluster/client/ca.crt -H "authorization: Bearer $(cat cluster/client.token)"'
-    assert_in("entity_value", run(["sh", "-c", f"{grpcurl} localhost:7401 describe cybermesh.event.v1.Event"]), "the event")
-    invalid = f"""{grpcurl} -d '{{"subject":"1.2.3.400"}}' localhost:7401 cybermesh.api.v1.Query/GetSubject 2>&1"""
+    assert_in(
+        "entity_value",
+        run(["sh", "-c", f"{grpcurl} localhost:7401 describe cybermesh.event.v1.Event"]),
+        "the event",
+    )
+    invalid = (
+        f"""{grpcurl} -d '{{"subject":"1.2.3.400"}}' localhost:7401 cybermesh.api.v1.Query/GetSubject 2>&1"""
+    )
     # The exit code is 64 plus the number of INVALID_ARGUMENT.
     assert_in('"reason": ', run(["sh", "-c", invalid], (67,)), "the error")
 

@@ -32,7 +32,9 @@ def sh(script: str) -> None:
 
 def create_network() -> None:
     STATE.mkdir()
-    (STATE / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in ADDRESSES.items()))
+    (STATE / "hosts").write_text(
+        "127.0.0.1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in ADDRESSES.items())
+    )
     sh(f"""mount --bind {STATE}/hosts /etc/hosts
         ip link add name engine up type bridge; ip address add 172.30.0.1/24 dev engine
         echo 1 >/proc/sys/net/ipv4/conf/engine/route_localnet
@@ -50,11 +52,25 @@ def create_network() -> None:
 def inside(name: str, command: list) -> list:
     """Returns the command line that runs `command` in a container of the service."""
     service, script = SERVICES[name], ["mount -t tmpfs srv /srv"]
-    for source, target, *mode in (volume.split(":") for volume in service.get("volumes", []) if ":/srv/" in volume):
+    for source, target, *mode in (
+        volume.split(":") for volume in service.get("volumes", []) if ":/srv/" in volume
+    ):
         folder = Path(source).resolve() if source.startswith(".") else STATE / "volumes" / source
-        script.append(f"mkdir -p '{folder}' {target}; mount --bind -o {''.join(mode) or 'rw'} '{folder}' {target}")
-    variables = {"PATH": os.environ["PATH"], "CYBERMESH_NODE_HOME": "/srv/node", **service.get("environment", {})}
-    alone = ["env", "-i", "-C", service.get("working_dir", "/"), *(f"{key}={value}" for key, value in variables.items())]
+        script.append(
+            f"mkdir -p '{folder}' {target}; mount --bind -o {''.join(mode) or 'rw'} '{folder}' {target}"
+        )
+    variables = {
+        "PATH": os.environ["PATH"],
+        "CYBERMESH_NODE_HOME": "/srv/node",
+        **service.get("environment", {}),
+    }
+    alone = [
+        "env",
+        "-i",
+        "-C",
+        service.get("working_dir", "/"),
+        *(f"{key}={value}" for key, value in variables.items()),
+    ]
     script.append("exec " + shlex.join(alone + command))
     return ["nsenter", f"--net={STATE}/{name}.net", "unshare", "--mount", "sh", "-ec", "\n".join(script)]
 
@@ -66,7 +82,10 @@ def entry_point(name: str) -> list:
     if "command" in service:
         tool = f"{JAVA} org.apache.kafka.tools.TopicCommand"
         return [word.replace("/opt/kafka/bin/kafka-topics.sh", tool) for word in service["command"]]
-    settings = {key.removeprefix("KAFKA_").lower().replace("_", "."): value for key, value in service["environment"].items()}
+    settings = {
+        key.removeprefix("KAFKA_").lower().replace("_", "."): value
+        for key, value in service["environment"].items()
+    }
     file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
     prepare = f"{JAVA} kafka.tools.StorageTool format --ignore-formatted -t AAAAAAAAAAAAAAAAAAAAAQ -c {file}"
     return ["sh", "-ec", f"{prepare}; exec {JAVA} kafka.Kafka {file}"]
@@ -74,17 +93,29 @@ def entry_point(name: str) -> list:
 
 def wait(name: str) -> None:
     """Waits until a running service is healthy. Like an engine, the function fails if the service ends."""
-    check, deadline = SERVICES[name].get("healthcheck", {"test": ["CMD", "cybermesh", "health"]}), time.monotonic() + START_S
-    while (done := subprocess.run(inside(name, check["test"][1:]), capture_output=True, text=True)).returncode:
-        if time.monotonic() > deadline or ") Z " in Path("/proc", (STATE / f"{name}.pid").read_text(), "stat").read_text():
-            sys.exit(f"{name} is not healthy: {done.stdout}{done.stderr}\n{(STATE / f'{name}.log').read_text()[-4000:]}")
+    check, deadline = (
+        SERVICES[name].get("healthcheck", {"test": ["CMD", "cybermesh", "health"]}),
+        time.monotonic() + START_S,
+    )
+    while (
+        done := subprocess.run(inside(name, check["test"][1:]), capture_output=True, text=True)
+    ).returncode:
+        if (
+            time.monotonic() > deadline
+            or ") Z " in Path("/proc", (STATE / f"{name}.pid").read_text(), "stat").read_text()
+        ):
+            sys.exit(
+                f"{name} is not healthy: {done.stdout}{done.stderr}\n{(STATE / f'{name}.log').read_text()[-4000:]}"
+            )
         time.sleep(0.5)
 
 
 def up() -> None:
     if not STATE.exists():
         create_network()
-    needs = {name: service.get("depends_on", {}) for name, service in SERVICES.items() if "profiles" not in service}
+    needs = {
+        name: service.get("depends_on", {}) for name, service in SERVICES.items() if "profiles" not in service
+    }
     # A dropped process would be reaped, and `wait` could not see that it has ended.
     started = []
     for name in TopologicalSorter(needs).static_order():
@@ -115,7 +146,9 @@ match [word for word in sys.argv[1:] if word not in ("--rm", "-T")]:
     case ["compose", "exec", name, *command]:
         os.execvp("nsenter", inside(name, command))
     case ["compose", "cp", source, target]:
-        shutil.copytree(STATE / "volumes/cli" / source.removeprefix("init:/srv/cluster/"), target, dirs_exist_ok=True)
+        shutil.copytree(
+            STATE / "volumes/cli" / source.removeprefix("init:/srv/cluster/"), target, dirs_exist_ok=True
+        )
     case ["compose", "logs", name]:
         print((STATE / f"{name}.log").read_text())
     case ["compose", "kill", name]:

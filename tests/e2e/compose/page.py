@@ -5,7 +5,9 @@ import shlex
 import sys
 from pathlib import Path
 
-for commands, shown in re.findall(r"```sh\n(.*?)```\s*(?:```text\n(.*?)```)?", Path(sys.argv[1]).read_text("utf-8"), re.DOTALL):
+for commands, shown in re.findall(
+    r"```sh\n(.*?)```\s*(?:```text\n(.*?)```)?", Path(sys.argv[1]).read_text("utf-8"), re.DOTALL
+):
     if not shown:
         print(commands)
         continue

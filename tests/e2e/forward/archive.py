@@ -31,7 +31,9 @@ def rule(cluster: Cluster, verb: str, address: str, reason: str = "test") -> int
     return cluster.cli("rule", verb, address, "--reason", reason)["height"]
 
 
-def archived_rows(postgres: Postgres, name: str, height: int, namespace: str, is_complete: bool = True) -> dict:
+def archived_rows(
+    postgres: Postgres, name: str, height: int, namespace: str, is_complete: bool = True
+) -> dict:
     """Runs the query that the documentation gives for height 5000. An incomplete archive needs it without its last line."""
     [query] = re.findall(r"```sql\n([^`]*5000[^`]*)```", (ROOT / "docs/reference/postgres.md").read_text())
     lines = query.replace("5000", str(height)).splitlines()
@@ -43,9 +45,17 @@ def _assert_scores(cluster: Cluster, postgres: Postgres, name: str, height: int)
     """Compares the archived scores with the last record of each subject, and returns their number."""
     expected = {}
     for score in (one["score"] for one in cluster.records(height, "control.reputation.v1").values()):
-        expected[f"\x0a{score['scope']}\0{score['kind']}\0{score['value']}".encode()] = score["score_bp"], round(datetime.fromisoformat(score["at"]).timestamp() * 1000)
-    found = {key: decode(REPUTATION, value) for key, value in archived_rows(postgres, name, height, "scores").items()}
-    assert_equal({key: (one.score_bp, one.at_ms) for key, one in found.items()}, expected, f"scores at {height}")
+        expected[f"\x0a{score['scope']}\0{score['kind']}\0{score['value']}".encode()] = (
+            score["score_bp"],
+            round(datetime.fromisoformat(score["at"]).timestamp() * 1000),
+        )
+    found = {
+        key: decode(REPUTATION, value)
+        for key, value in archived_rows(postgres, name, height, "scores").items()
+    }
+    assert_equal(
+        {key: (one.score_bp, one.at_ms) for key, one in found.items()}, expected, f"scores at {height}"
+    )
     return len(found)
 
 
@@ -69,9 +79,15 @@ def state(setup: Setup) -> str:
     proven = [cluster.proven_rules(rule(cluster, "deny", "203.0.113.2"))]
     sinks = [postgres.sink("whole"), postgres.sink("late") | {"begin": "newest"}]
     with Forwarder(setup, "state", sinks) as forwarder:
-        forwarder.until("the first height of the late archive", lambda: cluster.load(1) and postgres.height("late"))
+        forwarder.until(
+            "the first height of the late archive", lambda: cluster.load(1) and postgres.height("late")
+        )
         # Two producers together make an automatic rule.
-        proven.append(cluster.proven_rules(cluster.apply([cluster.sign(one, **strong) for one in ("det-1", "det-2") * 2])))
+        proven.append(
+            cluster.proven_rules(
+                cluster.apply([cluster.sign(one, **strong) for one in ("det-1", "det-2") * 2])
+            )
+        )
         cluster.load(20)
         proven.append(cluster.proven_rules(rule(cluster, "lift", "203.0.113.1")))
         heights, rules = zip(*proven)
@@ -81,11 +97,21 @@ def state(setup: Setup) -> str:
         assert_equal(archived_rows(postgres, "whole", height, "rules"), rows, f"rules at {height}")
     made = {key: rules[1][key] for key in rules[1].keys() - rules[0].keys()}
     assert_equal([b"203.0.113.7" in key for key in made], [True], "the automatic rule")
-    assert_equal([b"203.0.113.1" in key for key in rules[1].keys() - rules[2].keys()], [True], "the lifted rule")
-    assert_equal(archived_rows(postgres, "late", heights[1], "rules"), {}, "the complete rules of the late archive")
-    assert_equal(archived_rows(postgres, "late", heights[1], "rules", False), made, "the changes in the late archive")
+    assert_equal(
+        [b"203.0.113.1" in key for key in rules[1].keys() - rules[2].keys()], [True], "the lifted rule"
+    )
+    assert_equal(
+        archived_rows(postgres, "late", heights[1], "rules"), {}, "the complete rules of the late archive"
+    )
+    assert_equal(
+        archived_rows(postgres, "late", heights[1], "rules", False), made, "the changes in the late archive"
+    )
     scores = [_assert_scores(cluster, postgres, "whole", height) for height in heights]
-    assert_equal(b"\x0aacme\0ip\x00203.0.113.7" in archived_rows(postgres, "whole", heights[1], "scores"), True, "the high score")
+    assert_equal(
+        b"\x0aacme\0ip\x00203.0.113.7" in archived_rows(postgres, "whole", heights[1], "scores"),
+        True,
+        "the high score",
+    )
     return f"equal at heights {list(heights)}: {scores} scores, {[len(one) for one in rules]} rules"
 
 
@@ -94,7 +120,11 @@ def tables(setup: Setup) -> str:
     cluster, postgres, name = setup.cluster, setup.postgres, "tables"
     sink, kind = postgres.sink(name), "Evidence.Captured.v1"
     described = {"title": "Login of Zoë", "labels": {"user": "Zoë"}}
-    evidence, repeated, rejected = cluster.sign(type=kind, **described), cluster.sign(), cluster.sign(entity_value="no address")
+    evidence, repeated, rejected = (
+        cluster.sign(type=kind, **described),
+        cluster.sign(),
+        cluster.sign(entity_value="no address"),
+    )
     cluster.submit([rejected])
     cluster.apply([evidence, repeated, cluster.sign()])
     height = until("the outcome of the invalid event", lambda: cluster.outcomes.get(rejected[0]))["height"]
@@ -111,10 +141,18 @@ def tables(setup: Setup) -> str:
     with Forwarder(setup, name, [sink]) as forwarder:
         forwarder.reach(height, name)
         _stop(forwarder, postgres, name)
-        assert_equal(postgres.query(name, "SELECT version FROM schema_versions ORDER BY 1"), [(1,)], "the versions")
+        assert_equal(
+            postgres.query(name, "SELECT version FROM schema_versions ORDER BY 1"), [(1,)], "the versions"
+        )
         postgres.query(name, "INSERT INTO schema_versions VALUES (1000)")
-        assert_in("use a newer program", forwarder.start().wait_for_log("sink_stopped", name)["error"], "a later version")
-    indexes = str(postgres.query(name, "SELECT tablename, indexdef FROM pg_indexes WHERE schemaname = 'public'"))
+        assert_in(
+            "use a newer program",
+            forwarder.start().wait_for_log("sink_stopped", name)["error"],
+            "a later version",
+        )
+    indexes = str(
+        postgres.query(name, "SELECT tablename, indexdef FROM pg_indexes WHERE schemaname = 'public'")
+    )
     for index in ("evidence USING btree (view, height)", "validators USING btree (active)"):
         assert_in(index, indexes, "the indexes")
 
@@ -130,7 +168,9 @@ def tables(setup: Setup) -> str:
         assert_equal(items[key][: len(expected)], expected, f"event {key}")
 
     query = "SELECT convert_from(title, 'UTF8') FROM transactions WHERE convert_from(labels, 'UTF8')::jsonb ->> 'user' = 'Zoë'"
-    assert_equal(postgres.query(name, query), [(described["title"],)], "the title of the event with the label")
+    assert_equal(
+        postgres.query(name, query), [(described["title"],)], "the title of the event with the label"
+    )
 
     query = """SELECT encode(evidence_id, 'hex'), proof, e.type, height, reporter_id, status, offender_id, "view",
         e.signature = t.signature AND e.created_at = t.created_at
@@ -140,13 +180,21 @@ def tables(setup: Setup) -> str:
     assert_equal(postgres.query(name, query), expected, "evidence")
 
     query = "SELECT version_height, state_root, meta FROM state_snapshots WHERE version_height BETWEEN 1 AND %s ORDER BY 1"
-    snapshots = [(version, root, json.loads(meta)) for version, root, meta in postgres.query(name, query, height)]
+    snapshots = [
+        (version, root, json.loads(meta)) for version, root, meta in postgres.query(name, query, height)
+    ]
     meta = {"rows": True, "epoch": 0, "chain": cluster.trust[1].hex()}
-    assert_same_list(snapshots, [(one.height, one.state_root, meta) for one in cluster.decisions[:height]], "snapshots")
+    assert_same_list(
+        snapshots, [(one.height, one.state_root, meta) for one in cluster.decisions[:height]], "snapshots"
+    )
 
     query = """SELECT validator_id, active, updated_at = (SELECT committed_at FROM blocks ORDER BY height LIMIT 1),
         position(validator_id IN pubkey) > 0 FROM validators"""
-    expected = [(b"foreign", False, True, False), (members[0], True, None, False), *((one, True, True, True) for one in members[1:])]
+    expected = [
+        (b"foreign", False, True, False),
+        (members[0], True, None, False),
+        *((one, True, True, True) for one in members[1:]),
+    ]
     assert_equal(sorted(postgres.query(name, query)), sorted(expected), "validators")
     return f"{len(events)} events, evidence, a repeat; {height} snapshots; {len(members)} validators, one deactivated"
 

@@ -31,7 +31,9 @@ def _wait_for_proposal(cluster: Cluster, index: int) -> None:
     def has_proposal() -> bool:
         # The admin port follows the HTTP port.
         with suppress(OSError), open_url(f"http://{host}:{int(port) + 1}/metrics", timeout=10) as answer:
-            return bool(re.search(r'net_messages_total{direction="in",kind="proposal"} [1-9]', answer.read().decode()))
+            return bool(
+                re.search(r'net_messages_total{direction="in",kind="proposal"} [1-9]', answer.read().decode())
+            )
         return False
 
     cluster.nodes[index].until("a proposal", has_proposal)
@@ -46,7 +48,10 @@ def _propose_twice(cluster: Cluster) -> None:
     """
     witness, leader, third, fourth = cluster.nodes
     homes = [cluster.home / name for name in cluster.names]
-    configs = {path: path.read_text() for path in (homes[index] / "config.toml" for index in (WITNESS, THIRD, FOURTH))}
+    configs = {
+        path: path.read_text()
+        for path in (homes[index] / "config.toml" for index in (WITNESS, THIRD, FOURTH))
+    }
     # Only the leader dials. Each other node then has one link and signs nothing, so view 1 cannot end.
     for path, text in configs.items():
         path.write_text(re.sub(r"(?m)^peers = .*$", "", text))
@@ -109,8 +114,12 @@ def equivocation(setup: Setup) -> str:
     for (column, expected), found in zip(columns.items(), row, strict=True):
         assert_equal(found, expected, f"evidence.{column}")
     item = (height, leaf.index, evidence_id, "evidence", proof, *[None] * 5, "evidence.applied", *[None] * 5)
-    assert_equal(postgres.query(name, "SELECT * FROM transactions WHERE tx_id = %s", evidence_id), [item], "the item")
-    return f"{cluster.names[leaf.author]} reported two proposals of {cluster.names[LEADER]} at height {height}"
+    assert_equal(
+        postgres.query(name, "SELECT * FROM transactions WHERE tx_id = %s", evidence_id), [item], "the item"
+    )
+    return (
+        f"{cluster.names[leaf.author]} reported two proposals of {cluster.names[LEADER]} at height {height}"
+    )
 
 
 def _replace(setup: Setup, cluster: Cluster, stack: ExitStack, old: str, new: str) -> int:
@@ -124,7 +133,19 @@ def _replace(setup: Setup, cluster: Cluster, stack: ExitStack, old: str, new: st
     join = ["--join", cluster.home / "genesis.cbor", "--genesis", genesis, "--dir", home, "--name", new]
     cluster.cli("init", *join, "--port", free_port(10), "--open-keys", *peers)
     change = ["change-validators", "--remove", old, "--add", f"{new}={home}/keys/validator.key.pub"]
-    cluster.cli("gov", "propose", *change, "--reason", "test", "--until-height", 100000, "--genesis", genesis, "--out", proposal)
+    cluster.cli(
+        "gov",
+        "propose",
+        *change,
+        "--reason",
+        "test",
+        "--until-height",
+        100000,
+        "--genesis",
+        genesis,
+        "--out",
+        proposal,
+    )
     for number in (1, 2):
         cluster.cli("gov", "sign", proposal, "--key", cluster.home / f"administrators/admin-{number}.key")
     height = cluster.cli("gov", "submit", proposal)["height"]
@@ -134,7 +155,9 @@ def _replace(setup: Setup, cluster: Cluster, stack: ExitStack, old: str, new: st
 
 
 def _proposer(cluster: Cluster, height: int) -> bytes:
-    header = cbor.decode(b64decode(cluster.get(f"/v1/blocks/{height}", proof="true")["proof"]["block"]["block"]))[0]
+    header = cbor.decode(
+        b64decode(cluster.get(f"/v1/blocks/{height}", proof="true")["proof"]["block"]["block"])
+    )[0]
     epoch, proposer = header[2], header[7]
     return cluster.epochs().committee(epoch).validator(proposer).ed25519
 
@@ -159,20 +182,29 @@ def epochs(setup: Setup) -> str:
         old, new = (cluster.epochs().committee(epoch).validators.content for epoch in (0, 1))
         until("a block of the new validator", lambda: _proposer(cluster, cluster.load(1)) == new[-1].ed25519)
         stack.enter_context(stopped)
-        stack.enter_context(later).until("the first height", lambda: cluster.load(1) and postgres.height("later"))
+        stack.enter_context(later).until(
+            "the first height", lambda: cluster.load(1) and postgres.height("later")
+        )
         rule(cluster, "lift", "203.0.113.31")
         last, rules = cluster.proven_rules(rule(cluster, "deny", "203.0.113.32"))
         for name, forwarder in (("running", running), ("stopped", stopped), ("later", later)):
             forwarder.reach(last, name)
-            assert_equal(archived_rows(postgres, name, last, "rules", name != "later"), rules, f"rules of {name}")
+            assert_equal(
+                archived_rows(postgres, name, last, "rules", name != "later"), rules, f"rules of {name}"
+            )
         heights = range(1, last + 1)
         blocks = [(height, _proposer(cluster, height), int(height > end), True) for height in heights]
         for name in ("running", "stopped"):
             assert_archived(cluster, postgres, name, last)
             query = """SELECT height, proposer_id, meta FROM blocks JOIN state_snapshots USING (state_root)
                 WHERE height BETWEEN 1 AND %s ORDER BY height"""
-            found = [(height, proposer, json.loads(meta)) for height, proposer, meta in postgres.query(name, query, last)]
-            assert_same_list([(*row, meta["epoch"], meta["rows"]) for *row, meta in found], blocks, f"proposers of {name}")
+            found = [
+                (height, proposer, json.loads(meta))
+                for height, proposer, meta in postgres.query(name, query, last)
+            ]
+            assert_same_list(
+                [(*row, meta["epoch"], meta["rows"]) for *row, meta in found], blocks, f"proposers of {name}"
+            )
 
     def row(validator, active: bool, height: int) -> tuple:
         return validator.ed25519, validator.encoded(), None, active, None, _block_time(cluster, height)
@@ -180,8 +212,16 @@ def epochs(setup: Setup) -> str:
     stayed = [row(one, True, 1) for one in old if one.name != "node-2"]
     whole = [*stayed, row(old[1], False, end + 1), row(new[-1], True, end + 1)]
     [(first,)] = postgres.query("later", "SELECT min(height) FROM blocks")
-    for name, expected in (("running", whole), ("stopped", whole), ("later", [row(one, True, first) for one in new])):
-        assert_same_list(postgres.query(name, "SELECT * FROM validators ORDER BY 1"), sorted(expected), f"validators of {name}")
+    for name, expected in (
+        ("running", whole),
+        ("stopped", whole),
+        ("later", [row(one, True, first) for one in new]),
+    ):
+        assert_same_list(
+            postgres.query(name, "SELECT * FROM validators ORDER BY 1"),
+            sorted(expected),
+            f"validators of {name}",
+        )
     query = "SELECT block_height, outcome FROM transactions WHERE type = 'governance'"
     assert_equal(postgres.query("running", query), [(end, "governance.applied")], "the change of validators")
     return f"node-5 replaced node-2 after height {end} of {last}; the later archive began at height {first}"

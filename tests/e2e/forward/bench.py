@@ -47,7 +47,9 @@ def latency_ms(setup: Setup, cluster: Cluster) -> float:
                 arrived |= {json.loads(fields["json"])["id"]: now for _, fields in entries}
     assert_equal(arrived.keys() == load.result().keys(), True, "all events arrived")
     cuts = quantiles([1000 * (arrived[key] - due) for key, due in load.result().items()], n=100)
-    print(f"  latency at {RATE} events/s: p50 {cuts[49]:.0f} ms, p95 {cuts[94]:.0f} ms, p99 {cuts[98]:.0f} ms")
+    print(
+        f"  latency at {RATE} events/s: p50 {cuts[49]:.0f} ms, p95 {cuts[94]:.0f} ms, p99 {cuts[98]:.0f} ms"
+    )
     return cuts[94]
 
 
@@ -94,5 +96,7 @@ def catch_up(setup: Setup, cluster: Cluster) -> list:
             seconds.append(time.monotonic() - begun)
         assert_equal(system.height(name) >= height, True, f"the position of {name}")
     records = setup.redis.client.xlen("history_redis")
-    print(f"  {records} records of {height} heights: {seconds[0]:.1f} s into Redis, {seconds[1]:.1f} s into PostgreSQL")
+    print(
+        f"  {records} records of {height} heights: {seconds[0]:.1f} s into Redis, {seconds[1]:.1f} s into PostgreSQL"
+    )
     return [records / one for one in seconds]

@@ -49,7 +49,9 @@ class Webhook(Http):
         return [text for text in self.texts if text.startswith(words)]
 
     def blocks(self) -> int:
-        return len(self.starting("Rule: deny")) + sum(int(re.search(r"\d+", text)[0]) for text in self.starting("More rules"))
+        return len(self.starting("Rule: deny")) + sum(
+            int(re.search(r"\d+", text)[0]) for text in self.starting("More rules")
+        )
 
 
 def chat(setup: Setup) -> str:
@@ -78,7 +80,9 @@ def chat(setup: Setup) -> str:
 
     periods = math.ceil((time.monotonic() - begun) / PERIOD_S)
     assert_equal(webhook.blocks(), FLOOD + 1, "announced blocks")
-    assert_equal(len(webhook.texts) <= 6 * periods + 1, True, f"{len(webhook.texts)} messages fit {periods} periods")
+    assert_equal(
+        len(webhook.texts) <= 6 * periods + 1, True, f"{len(webhook.texts)} messages fit {periods} periods"
+    )
     assert_in("429", forwarder.logged("sink_unavailable", "blocks")[0]["error"], "the log")
     for file in (forwarder.log, *forwarder.data.iterdir()):
         assert_equal(TOKEN in file.read_text(), False, f"the URL is in {file.name}")

@@ -30,9 +30,13 @@ def kills(setup: Setup) -> str:
                 failures = forwarder.metrics("failures_total")[away]
                 systems[away].down()
                 sent += cluster.submit([cluster.sign()])
-                forwarder.until(f"a failure of {away}", lambda: forwarder.metrics("failures_total")[away] > failures)
+                forwarder.until(
+                    f"a failure of {away}", lambda: forwarder.metrics("failures_total")[away] > failures
+                )
                 systems[away].up()
-            forwarder.until("a delivery", lambda: sum(forwarder.metrics("records_total").values()) > delivered)
+            forwarder.until(
+                "a delivery", lambda: sum(forwarder.metrics("records_total").values()) > delivered
+            )
             forwarder.stop()
             forwarder.start()
             sent += load.result()
@@ -59,7 +63,9 @@ def redis_away(setup: Setup) -> str:
             for name, one in others.items():
                 assert_delivered(cluster, one, name, height)
             forwarder.wait_for_log("sink_unavailable", "away_redis")
-            forwarder.until("the delay in the metrics", lambda: forwarder.metrics("delay_seconds")["away_redis"] > 0)
+            forwarder.until(
+                "the delay in the metrics", lambda: forwarder.metrics("delay_seconds")["away_redis"] > 0
+            )
             assert_equal(forwarder.metrics("height")["away_redis"] < height, True, "Redis is behind")
         finally:
             setup.redis.up()
@@ -81,7 +87,9 @@ def two_processes(setup: Setup) -> str:
             other.reach(cluster.load(10), "two_redis")
             paused.child.send_signal(signal.SIGCONT)
         height = cluster.load(100 if SHORT else 1000)
-        first.until("the last height", lambda: all(one.height(name) >= height for name, one in systems.items()))
+        first.until(
+            "the last height", lambda: all(one.height(name) >= height for name, one in systems.items())
+        )
         shares = [one.metrics("records_total")["two_redis"] for one in (first, second)]
         assert_equal(first.logged("sink_stopped") + second.logged("sink_stopped"), [], "stopped sinks")
     for name, one in systems.items():
@@ -105,7 +113,11 @@ def dead_letters(setup: Setup) -> str:
     assert_equal([one["id"] for one in forwarder.dead_letters("dead")], [refused], "dead letters")
     assert_in("422", forwarder.dead_letters("dead")[0]["reason"], "the reason")
     http.refused.clear()
-    assert_in("422", cluster.cli("dlq", "show", f"dead.dead/{refused}", "--data", forwarder.data)["because"], "dlq show")
+    assert_in(
+        "422",
+        cluster.cli("dlq", "show", f"dead.dead/{refused}", "--data", forwarder.data)["because"],
+        "dlq show",
+    )
     run([setup.program, "dlq", "retry", "--all", "--data", forwarder.data, "--sinks", forwarder.config])
     assert_equal(http.entries("dead")[-1][1]["event"]["data"], {"text": poison}, "the record after the retry")
     assert_equal(forwarder.dead_letters("dead"), [], "dead letters after the retry")
@@ -136,11 +148,15 @@ def rejections(setup: Setup) -> str:
     with Forwarder(setup, "rejections", sinks) as forwarder:
         # The later record is decided only now, so each sink must look beyond its batch.
         for name in systems:
-            assert_in(f"record {bad} is rejected", forwarder.wait_for_log("sink_unavailable", name)["error"], name)
+            assert_in(
+                f"record {bad} is rejected", forwarder.wait_for_log("sink_unavailable", name)["error"], name
+            )
         good = send({name: name for name in systems})
         forwarder.reach(position_of(good)[0], *systems)
         for name, one in systems.items():
-            assert_equal([letter["id"] for letter in forwarder.dead_letters(name)], [bad], f"dead letters of {name}")
+            assert_equal(
+                [letter["id"] for letter in forwarder.dead_letters(name)], [bad], f"dead letters of {name}"
+            )
             assert_equal(list(dict(one.entries(name))), [good], f"records of {name}")
         assert_equal(len(setup.redis.entries("known_redis")), 1, "copies in Redis")
         for name in missing:
@@ -149,7 +165,9 @@ def rejections(setup: Setup) -> str:
         run([setup.program, "forward", "skip", "missing_redis", bad, good, *forwarder.files])
         forwarder.reach(position_of(good)[0], "missing_redis")
     setup.http.refused.clear()
-    assert_equal([one["id"] for one in forwarder.dead_letters("missing_redis")], [bad, good], "the skipped records")
+    assert_equal(
+        [one["id"] for one in forwarder.dead_letters("missing_redis")], [bad, good], "the skipped records"
+    )
     return f"four sinks passed record {bad}; three waited for a missing destination, and `forward skip` freed one"
 
 
@@ -172,7 +190,10 @@ def credentials(setup: Setup) -> str:
         postgres.sink("secret_postgres") | access | {"postgres": database.format("secret_postgres")},
         http.sink("secret_http") | {"authorization_file": secret},
         redis.sink("untrusted_redis") | rediss | other,
-        postgres.sink("untrusted_postgres") | access | other | {"postgres": database.format("untrusted_postgres")},
+        postgres.sink("untrusted_postgres")
+        | access
+        | other
+        | {"postgres": database.format("untrusted_postgres")},
     ]
     height = cluster.load(5)
     with Forwarder(setup, "credentials", sinks) as forwarder:
@@ -186,8 +207,14 @@ def credentials(setup: Setup) -> str:
             assert_in("certificate", str(forwarder.wait_for_log("sink_unavailable", name)).lower(), name)
     for name, one in systems.items():
         assert_delivered(cluster, one, name, height)
-    assert_equal((redis.height("untrusted_redis"), postgres.height("untrusted_postgres")), (0, 0), "heights without trust")
-    assert_equal([text for text in (right, wrong) if text in forwarder.log.read_text()], [], "passwords in the log")
+    assert_equal(
+        (redis.height("untrusted_redis"), postgres.height("untrusted_postgres")),
+        (0, 0),
+        "heights without trust",
+    )
+    assert_equal(
+        [text for text in (right, wrong) if text in forwarder.log.read_text()], [], "passwords in the log"
+    )
     return "Redis and PostgreSQL over TLS, and HTTP, recovered from wrong passwords; another authority was refused"
 
 
@@ -239,15 +266,21 @@ def pruned(setup: Setup) -> str:
         print(f"  height {cluster.height()}")
     until("all nodes have pruned height 2", lambda: cluster.load(1) and min(oldest()) > 2)
     forwarder = Forwarder(setup, "pruned", [http.sink("pruned") | {"topics": [EVENTS]}])
-    (forwarder.data / "pruned.position").write_text(json.dumps({"height": 1, "block": cluster.decisions[0].block.hex()}))
+    (forwarder.data / "pruned.position").write_text(
+        json.dumps({"height": 1, "block": cluster.decisions[0].block.hex()})
+    )
     with forwarder:
         assert_in("--accept-gap", str(forwarder.wait_for_log("sink_stopped", "pruned")), "the remedy")
-        assert_equal((forwarder.metrics("stopped"), http.entries("pruned")), ({"pruned": 1}, []), "the stopped sink")
+        assert_equal(
+            (forwarder.metrics("stopped"), http.entries("pruned")), ({"pruned": 1}, []), "the stopped sink"
+        )
         forwarder.stop()
         forwarder.start("--accept-gap", "pruned").wait_for_log("gap_accepted", "pruned")
         height = cluster.load(5)
         forwarder.reach(height, "pruned")
     begin = max(oldest())
     kept = [key for key, one in cluster.records(height, EVENTS).items() if one["height"] >= begin]
-    assert_same_list([key for key, one in http.entries("pruned") if begin <= one["height"] <= height], kept, "kept records")
+    assert_same_list(
+        [key for key, one in http.entries("pruned") if begin <= one["height"] <= height], kept, "kept records"
+    )
     return f"the sink stopped at height 2, and `--accept-gap` delivered all {len(kept)} kept events"

@@ -29,11 +29,15 @@ def check(setup: Setup) -> str:
     with Forwarder(setup, "check", [setup.http.sink("check") | {"envelope": "cloudevents"}]) as forwarder:
         forwarder.reach(height, "check")
     delivered = next(one for one in setup.http.bodies("check") if one["id"] == key)
-    assert_equal((delivered["specversion"], delivered["type"]), ("1.0", "Anomaly.Detected.v1"), "the CloudEvent")
+    assert_equal(
+        (delivered["specversion"], delivered["type"]), ("1.0", "Anomaly.Detected.v1"), "the CloudEvent"
+    )
     shown = cluster.cli("forward", "check", "--config", forwarder.config, record)
     assert_equal(_contains(shown, delivered), True, f"the delivered envelope in {shown}")
     forwarder.config.write_text(forwarder.config.read_text().replace("cloudevents", "unknown"))
-    refusal = Process(setup.logs / "refusal.log", [setup.program, "forward", "check", "--config", forwarder.config])
+    refusal = Process(
+        setup.logs / "refusal.log", [setup.program, "forward", "check", "--config", forwarder.config]
+    )
     with refusal:
         assert_equal(refusal.child.wait() != 0, True, "an unknown envelope is refused")
     assert_in("envelope", refusal.log.read_text(), "the refusal")
@@ -72,14 +76,25 @@ def schema(setup: Setup) -> str:
     events = [cluster.sign(type=kind, data=data) for data in ({"name": "eve"}, {"name": "root"}, {})]
     height = cluster.apply(events)
     sent, _, unfit = (cluster.record_of(event_id) for event_id, _ in events)
-    sink = setup.http.sink("schema") | {"types": [kind], "schema": 2, "proof": True, "when": "record.event.data.user != 'root'"}
+    sink = setup.http.sink("schema") | {
+        "types": [kind],
+        "schema": 2,
+        "proof": True,
+        "when": "record.event.data.user != 'root'",
+    }
     transform = {"type": kind, "from": 1, "to": 2, "payload": "{'user': data.name}"}
     with Forwarder(setup, "schema", f"sink = [{toml(sink)}]\ntransform = [{toml(transform)}]") as forwarder:
         forwarder.reach(height, "schema")
     (line,) = setup.http.bodies("schema")
     event, signed = line["event"], cluster.decided[sent]["event"]
-    assert_equal((line["record_id"], event["schema_version"], event["data"]), (sent, 2, {"user": "eve"}), "the event")
-    assert_equal(event["transformed_from"], {name: signed[name] for name in ("schema_version", "labels", "payload")}, "the mark")
+    assert_equal(
+        (line["record_id"], event["schema_version"], event["data"]), (sent, 2, {"user": "eve"}), "the event"
+    )
+    assert_equal(
+        event["transformed_from"],
+        {name: signed[name] for name in ("schema_version", "labels", "payload")},
+        "the mark",
+    )
     record = record_from_bytes(b64decode(line["record"]))
     check_in_outbox(record, cluster.proven_decision(record.height).outbox)
     (dead,) = forwarder.dead_letters("schema")
@@ -100,19 +115,33 @@ def dsmil(setup: Setup) -> str:
         ("Finding.Created.v1", 4): ["L4_IN", "L4_OUT"],
     }
     payload = {"text": token_hex(8)}
-    events = [cluster.sign(data=payload, type=kind, layer=layer, device_id="15", clearance=2) for kind, layer in routes]
+    events = [
+        cluster.sign(data=payload, type=kind, layer=layer, device_id="15", clearance=2)
+        for kind, layer in routes
+    ]
     cluster.apply(events)
     height = cluster.cli("rule", "deny", "198.51.100.7", "--reason", "test")["height"]
-    with Forwarder(setup, "dsmil", setup.example("dsmil.toml", {"redis://127.0.0.1:6379": redis.url})) as forwarder:
+    with Forwarder(
+        setup, "dsmil", setup.example("dsmil.toml", {"redis://127.0.0.1:6379": redis.url})
+    ) as forwarder:
         forwarder.reach(height, "dsmil", "dsmil-out", "dsmil-exec")
     expected = {}
     for ((_, layer), streams), (event_id, _) in zip(routes.items(), events):
         key = cluster.record_of(event_id)
         for stream in streams:
-            body = {"id": key, "stream": stream, "device_id": "15", "layer": layer, "payload": payload, "clearance": 2}
+            body = {
+                "id": key,
+                "stream": stream,
+                "device_id": "15",
+                "layer": layer,
+                "payload": payload,
+                "clearance": 2,
+            }
             expected.setdefault(stream, {})[key] = body
     for stream, bodies in expected.items():
-        assert_equal({key: body for key, body in redis.entries(stream) if body["payload"] == payload}, bodies, stream)
+        assert_equal(
+            {key: body for key, body in redis.entries(stream) if body["payload"] == payload}, bodies, stream
+        )
     rules = [(key, one["rule"]) for key, one in cluster.records(height, "control.policy.v1").items()]
     assert_same_list([(key, body["payload"]) for key, body in redis.entries("EXEC_IN")], rules, "EXEC_IN")
     return ", ".join(f"{stream} {redis.client.xlen(stream)}" for stream in (*sorted(expected), "EXEC_IN"))
@@ -121,7 +150,9 @@ def dsmil(setup: Setup) -> str:
 def ocsf(setup: Setup) -> str:
     """The envelopes of events, scores, rules and audit records follow the OCSF schema."""
     cluster = setup.cluster
-    cluster.apply([cluster.sign(severity_id=6, confidence_bp=10000, device_id="15", trace={"correlation_id": "case-7"})])
+    cluster.apply(
+        [cluster.sign(severity_id=6, confidence_bp=10000, device_id="15", trace={"correlation_id": "case-7"})]
+    )
     height = cluster.cli("rule", "deny", "198.51.100.8", "--reason", "test")["height"]
     with Forwarder(setup, "ocsf", [setup.http.sink("ocsf") | {"envelope": "ocsf"}]) as forwarder:
         forwarder.reach(height, "ocsf")
@@ -134,19 +165,29 @@ def ocsf(setup: Setup) -> str:
 def cef(setup: Setup) -> str:
     """rsyslog, with the example's settings, makes a CEF line of the plain topic. CEF escapes `|` only in the header."""
     cluster, kafka, folder = setup.cluster, setup.kafka, setup.folder("rsyslog")
-    event = cluster.sign(entity_kind="user", entity_value="a|b=c", severity_id=4, trace={"correlation_id": "x=y"})
+    event = cluster.sign(
+        entity_kind="user", entity_value="a|b=c", severity_id=4, trace={"correlation_id": "x=y"}
+    )
     height, key = cluster.apply([event]), cluster.record_of(event[0])
     kafka.sink("siem", "siem.events")
     broker, lines = {"127.0.0.1:9092": kafka.brokers}, folder / "cef"
     lines.touch()
-    (folder / "conf").write_text(setup.example("rsyslog-cef.conf", broker | {"/var/log/cybermesh.cef": lines}))
+    (folder / "conf").write_text(
+        setup.example("rsyslog-cef.conf", broker | {"/var/log/cybermesh.cef": lines})
+    )
     # Debian's AppArmor profile confines the installed path to the system's folders, and does not apply to a copy.
     program = shutil.copy(shutil.which("rsyslogd", path=f"{os.environ['PATH']}:/usr/sbin:/sbin"), folder)
     rsyslog = Process(setup.logs / "rsyslog.log", [program, "-n", "-iNONE", "-f", folder / "conf"])
     with Forwarder(setup, "siem", setup.example("siem.toml", broker)) as forwarder, rsyslog:
         forwarder.reach(height, "siem")
-        found = rsyslog.until("the line", lambda: [one for one in lines.read_text().split("\n")[:-1] if f"={key} " in one])
-    assert_in(r"CEF:0|CyberMesh|CyberMesh|1|Anomaly.Detected.v1|Anomaly.Detected.v1 a\|b=c|6|rt=", found[0], "the header")
+        found = rsyslog.until(
+            "the line", lambda: [one for one in lines.read_text().split("\n")[:-1] if f"={key} " in one]
+        )
+    assert_in(
+        r"CEF:0|CyberMesh|CyberMesh|1|Anomaly.Detected.v1|Anomaly.Detected.v1 a\|b=c|6|rt=",
+        found[0],
+        "the header",
+    )
     assert_in(r" cs2=a|b\=c cs3Label=correlationId cs3=x\=y ", found[0], "the extension")
     return found[0]
 
@@ -163,9 +204,15 @@ def qsl(setup: Setup) -> str:
     urls = {name: sqs.get_queue_url(QueueName=f"qsl-{name}-inbox")["QueueUrl"] for name in QUEUES}
 
     def peek(url: str) -> list:
-        return sqs.receive_message(QueueUrl=url, VisibilityTimeout=0, MessageAttributeNames=["All"]).get("Messages", [])
+        return sqs.receive_message(QueueUrl=url, VisibilityTimeout=0, MessageAttributeNames=["All"]).get(
+            "Messages", []
+        )
 
-    payment = {"type": "Payment.Initiated.v1", "resource": "urn:qsl:payment:pay-1", "trace": {"correlation_id": "case-8"}}
+    payment = {
+        "type": "Payment.Initiated.v1",
+        "resource": "urn:qsl:payment:pay-1",
+        "trace": {"correlation_id": "case-8"},
+    }
     event = cluster.sign(data=core, entity_kind="user", entity_value="alice", confidence_bp=0, **payment)
     height, record = cluster.apply([event]), cluster.record_of(event[0])
     changes = {'signing_key = "qsl.key"': f'signing_key = "{key}"\nendpoint = "{aws.url}"'}
@@ -188,7 +235,11 @@ def qsl(setup: Setup) -> str:
             inbox.until("the results", lambda: len(inbox.lines()) >= first + count)
             return [(one["result"], one["id"], one["reason"]) for one in inbox.lines()[first:]]
 
-        assert_equal(sorted(results(0, 2)), [("accepted", record, None), ("refused", record, "qsl.payload_mismatch")], "results")
+        assert_equal(
+            sorted(results(0, 2)),
+            [("accepted", record, None), ("refused", record, "qsl.payload_mismatch")],
+            "results",
+        )
         (dead,) = peek(sqs.get_queue_url(QueueName="qsl-treasury-inbox-dlq")["QueueUrl"])
         reason = dead["MessageAttributes"]["reason"]["StringValue"]
         assert_equal((json.loads(dead["Body"]), reason), (changed, "qsl.payload_mismatch"), "the dead letter")
@@ -212,18 +263,29 @@ def fifo(setup: Setup) -> str:
     assert_equal(sorted(urls), sorted([*names, "qsl-undelivered"]), "the queues")
     for name, url in urls.items():
         tags = sqs.list_queue_tags(QueueUrl=url)["Tags"]
-        assert_equal((tags["Team"], {"CostCenter", "Project", "EventSource", "Priority"} - set(tags)), ("payments", set()), name)
+        assert_equal(
+            (tags["Team"], {"CostCenter", "Project", "EventSource", "Priority"} - set(tags)),
+            ("payments", set()),
+            name,
+        )
     # moto creates no alarms, so the scenario reads them in the template.
     alarms = [one["Properties"] for one in resources.values() if one["Type"] == "AWS::CloudWatch::Alarm"]
     watched = [one["Value"]["Fn::GetAtt"][0] for alarm in alarms for one in alarm.get("Dimensions", [])]
     queues = [name for name, one in resources.items() if one["Type"] == "AWS::SQS::Queue"]
     assert_same_list(sorted(watched), sorted(queues), "queues with an alarm")
 
-    unsigned = {"EventBusName": "qsl-core", "Source": "qsl.payment", "DetailType": "Payment.Initiated.v1", "Detail": "{}"}
+    unsigned = {
+        "EventBusName": "qsl-core",
+        "Source": "qsl.payment",
+        "DetailType": "Payment.Initiated.v1",
+        "Detail": "{}",
+    }
     aws.client("events", region).put_events(Entries=[unsigned])
     with _inbox(setup, "qsl-treasury-inbox.fifo", region) as inbox:
         assert_equal(inbox.until("the result", inbox.lines)[0]["reason"], "qsl.malformed", "the result")
-    assert_equal(len(sqs.receive_message(QueueUrl=urls["qsl-treasury-inbox-dlq.fifo"])["Messages"]), 1, "dead letters")
+    assert_equal(
+        len(sqs.receive_message(QueueUrl=urls["qsl-treasury-inbox-dlq.fifo"])["Messages"]), 1, "dead letters"
+    )
     return f"{len(urls)} queues, {len(alarms)} alarms; inbox.py moved an unsigned event to the FIFO dead-letter queue"
 
 

@@ -6,7 +6,17 @@ from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
 
-from support import ROOT, Process, assert_equal, assert_in, assert_same_list, free_port, open_url, position_of, run
+from support import (
+    ROOT,
+    Process,
+    assert_equal,
+    assert_in,
+    assert_same_list,
+    free_port,
+    open_url,
+    position_of,
+    run,
+)
 from systems import Aws, Http, Kafka, Postgres, Redis
 from validators import EVENTS, Cluster
 
@@ -17,7 +27,9 @@ class Setup:
     def __init__(self, program: str, root: Path, logs: Path, stack: ExitStack):
         self.program, self.root, self.logs, self.stack = program, root, logs, stack
         # Only the release program has the AWS sink.
-        self.kinds = ["redis", "postgres", "kafka", "http"] + ([] if "unoptimised" in run([program, "--version"]) else ["aws"])
+        self.kinds = ["redis", "postgres", "kafka", "http"] + (
+            [] if "unoptimised" in run([program, "--version"]) else ["aws"]
+        )
 
     def folder(self, name: str) -> Path:
         (self.root / name).mkdir()
@@ -32,11 +44,25 @@ class Setup:
         addresses = [word for host in range(1, 5) for word in ("--host", f"192.0.2.{host}")]
         run([self.program, "init", "--dir", home, "--open-keys", *addresses])
         hosts = ["--host", "127.0.0.1", "--host", "localhost"]
-        run([self.program, "keys", "certificate", name, *hosts, "--ca", home / "administrators/ca.key", "--dir", folder])
+        run(
+            [
+                self.program,
+                "keys",
+                "certificate",
+                name,
+                *hosts,
+                "--ca",
+                home / "administrators/ca.key",
+                "--dir",
+                folder,
+            ]
+        )
         return folder
 
     tls = cached_property(lambda self: self.certificate("tls"))
-    cluster = cached_property(lambda self: Cluster(self.program, self.root / "cluster", self.logs, self.stack))
+    cluster = cached_property(
+        lambda self: Cluster(self.program, self.root / "cluster", self.logs, self.stack)
+    )
     redis = cached_property(lambda self: self._system(Redis))
     postgres = cached_property(lambda self: self._system(Postgres))
     kafka = cached_property(lambda self: self._system(Kafka))
@@ -69,7 +95,9 @@ class Logged(Process):
         return [json.loads(line) for line in self.log.read_text().split("\n")[:-1] if line.startswith("{")]
 
     def logged(self, event: str, sink: str | None = None) -> list:
-        return [line for line in self.lines() if line.get("event") == event and sink in (None, line.get("sink"))]
+        return [
+            line for line in self.lines() if line.get("event") == event and sink in (None, line.get("sink"))
+        ]
 
     def wait_for_log(self, event: str, sink: str | None = None, beyond: int = 0) -> dict:
         return self.until(f"the log line {event} of {sink}", lambda: self.logged(event, sink)[beyond:])[0]
@@ -92,7 +120,9 @@ class Forwarder(Logged):
     def metrics(self, name: str) -> dict:
         """Returns a metric by sink, or nothing while the process does not answer."""
         with suppress(OSError), open_url(f"http://127.0.0.1:{self.port}/metrics", timeout=10) as answer:
-            found = re.findall(rf'^cybermesh_forward_{name}{{sink="(.*)"}} (\S+)$', answer.read().decode(), re.MULTILINE)
+            found = re.findall(
+                rf'^cybermesh_forward_{name}{{sink="(.*)"}} (\S+)$', answer.read().decode(), re.MULTILINE
+            )
             return {sink: float(value) for sink, value in found}
         return {}
 
@@ -119,15 +149,21 @@ def assert_delivered(cluster: Cluster, system, name: str, height: int) -> int:
     ids = [key for key, _ in entries]
     # Only Redis promises a single copy. EventBridge promises no order.
     found = ids if isinstance(system, Redis) else list(dict.fromkeys(ids))
-    assert_same_list(sorted(found, key=position_of) if isinstance(system, Aws) else found, list(expected), name)
+    assert_same_list(
+        sorted(found, key=position_of) if isinstance(system, Aws) else found, list(expected), name
+    )
     for key, body in entries:
-        assert_equal({field: body.get(field) for field in expected[key]}, expected[key], f"record {key} of {name}")
+        assert_equal(
+            {field: body.get(field) for field in expected[key]}, expected[key], f"record {key} of {name}"
+        )
     return len(ids) - len(expected)
 
 
 def assert_archived(cluster: Cluster, postgres: Postgres, name: str, height: int) -> None:
     events = cluster.records(height, EVENTS).values()
-    blocks = "SELECT height, hash, state_root, tx_count FROM blocks WHERE height BETWEEN 1 AND %s ORDER BY height"
+    blocks = (
+        "SELECT height, hash, state_root, tx_count FROM blocks WHERE height BETWEEN 1 AND %s ORDER BY height"
+    )
     expected = [(one.height, one.block, one.state_root, one.tx.size) for one in cluster.decisions[:height]]
     assert_same_list(postgres.query(name, blocks, height), expected, f"blocks of {name}")
     rows = "SELECT block_height, encode(tx_id, 'hex') FROM transactions WHERE block_height <= %s ORDER BY block_height, idx"

@@ -24,10 +24,19 @@ SECRET = 'encrypt_for = "soc"\nperson = "${record.user}"'
 
 def records(settings: dict, topic: str, partitions) -> list:
     """Returns key, value and headers of each record, which the client has decompressed."""
-    settings = settings | {"group.id": token_hex(8), "enable.partition.eof": True, "isolation.level": "read_uncommitted"}
+    settings = settings | {
+        "group.id": token_hex(8),
+        "enable.partition.eof": True,
+        "isolation.level": "read_uncommitted",
+    }
     found, unfinished = [], set(partitions)
     with closing(confluent_kafka.Consumer(settings)) as consumer:
-        consumer.assign([confluent_kafka.TopicPartition(topic, partition, confluent_kafka.OFFSET_BEGINNING) for partition in partitions])
+        consumer.assign(
+            [
+                confluent_kafka.TopicPartition(topic, partition, confluent_kafka.OFFSET_BEGINNING)
+                for partition in partitions
+            ]
+        )
         while unfinished:
             message = consumer.poll(TIMEOUT_S)
             if message.error():
@@ -40,33 +49,70 @@ def records(settings: dict, topic: str, partitions) -> list:
 
 def gateway_secrets(setup: Setup) -> str:
     """A marker and a name are in no file, while the search finds the marker of a source without encryption."""
-    kafka, redis, marker, name, control = setup.kafka, setup.redis.client, token_hex(12), token_hex(12), token_hex(12)
+    kafka, redis, marker, name, control = (
+        setup.kafka,
+        setup.redis.client,
+        token_hex(12),
+        token_hex(12),
+        token_hex(12),
+    )
     admin, producer = AdminClient(kafka.settings), confluent_kafka.Producer(kafka.settings)
-    for created in admin.create_topics([NewTopic(topic, 1) for topic in ("detector-secret", "detector-clear")]).values():
+    for created in admin.create_topics(
+        [NewTopic(topic, 1) for topic in ("detector-secret", "detector-clear")]
+    ).values():
         created.result()
 
     def places(text: str) -> set:
         """Returns the files and topics with a text, except the detector's own topics."""
         folders = (cluster.home, kafka.folder, setup.logs)
-        files = [path for folder in folders for path in folder.rglob("*") if not path.parent.name.endswith(("-secret-0", "-clear-0"))]
+        files = [
+            path
+            for folder in folders
+            for path in folder.rglob("*")
+            if not path.parent.name.endswith(("-secret-0", "-clear-0"))
+        ]
         found = {str(path) for path in files if path.is_file() and text.encode() in path.read_bytes()}
         for topic, facts in admin.list_topics(timeout=TIMEOUT_S).topics.items():
             if not topic.endswith(("-secret", "-clear")) and not topic.startswith("__"):
-                found |= {topic for record in records(kafka.settings, topic, facts.partitions) if text.encode() in record}
-        return found | {key for key in redis.keys("*secret*") if key != "secret" and text in str(content(key))}
+                found |= {
+                    topic
+                    for record in records(kafka.settings, topic, facts.partitions)
+                    if text.encode() in record
+                }
+        return found | {
+            key for key in redis.keys("*secret*") if key != "secret" and text in str(content(key))
+        }
 
     def content(key: str):
         return redis.xrange(key) if redis.type(key) == "stream" else redis.get(key)
 
     with ExitStack() as stack:
-        cluster = Cluster(setup.program, setup.root / "secrets", setup.logs, stack, init=("--broker", kafka.brokers, "--partitions", 1))
+        cluster = Cluster(
+            setup.program,
+            setup.root / "secrets",
+            setup.logs,
+            stack,
+            init=("--broker", kafka.brokers, "--partitions", 1),
+        )
         bridge_home = {"CYBERMESH_HOME": str(cluster.home / "bridge-1")}
-        stack.enter_context(Logged(setup.logs / "secrets-bridge.log", [setup.program, "bridge"], env=bridge_home))
-        reader, config, store = cluster.home / "soc.key", cluster.home / "gateway.toml", cluster.home / "producers/persons"
+        stack.enter_context(
+            Logged(setup.logs / "secrets-bridge.log", [setup.program, "bridge"], env=bridge_home)
+        )
+        reader, config, store = (
+            cluster.home / "soc.key",
+            cluster.home / "gateway.toml",
+            cluster.home / "producers/persons",
+        )
         cluster.cli("keys", "create", reader, "--role", "reader", "--open-keys", "--periods", 2)
         cluster.cli("reader", "set", "soc", f"{reader}.pub", "--tenant", "acme", *cluster.administrators)
-        sources = [f'redis = "secret"\n{SECRET}', f'topic = "detector-secret"\n{SECRET}', 'topic = "detector-clear"']
-        tables = "".join(f"[[source]]\nnumber = {number}\n{source}\n{MAPPING}" for number, source in enumerate(sources))
+        sources = [
+            f'redis = "secret"\n{SECRET}',
+            f'topic = "detector-secret"\n{SECRET}',
+            'topic = "detector-clear"',
+        ]
+        tables = "".join(
+            f"[[source]]\nnumber = {number}\n{source}\n{MAPPING}" for number, source in enumerate(sources)
+        )
         config.write_text(f'network = "cybermesh"\ntenant = "acme"\nredis = "{setup.redis.url}"\n{tables}')
         sent = [json.dumps({"ip": f"11.9.0.{host}", "user": name, "text": marker}) for host in (1, 2)]
         for value in (sent[0], sent[0][:-1]):
@@ -75,17 +121,41 @@ def gateway_secrets(setup: Setup) -> str:
             producer.produce("detector-secret", value, key=name, headers={"note": marker})
         producer.produce("detector-clear", json.dumps({"ip": "11.9.0.3", "text": control}))
         producer.flush()
-        command = [setup.program, "gateway", "--config", config, "--key", cluster.home / "producers/gateway-1.key"]
+        command = [
+            setup.program,
+            "gateway",
+            "--config",
+            config,
+            "--key",
+            cluster.home / "producers/gateway-1.key",
+        ]
         gateway = stack.enter_context(Logged(setup.logs / "secrets-gateway.log", command, env=cluster.env))
-        events = gateway.until("three events", lambda: len(found := cluster.cli("event", "list")["events"]) == 3 and found)
+        events = gateway.until(
+            "three events", lambda: len(found := cluster.cli("event", "list")["events"]) == 3 and found
+        )
         gateway.wait_for_log("gateway_dead_letters", beyond=1)
-        ids = [event["id"] for event in sorted(events, key=lambda event: (event["event"]["entity_kind"], event["event"]["entity_value"]))[:2]]
-        opened = [cluster.cli("event", "why", one, "--reader-key", reader, "--persons", store)["payload"] for one in ids]
+        ids = [
+            event["id"]
+            for event in sorted(
+                events, key=lambda event: (event["event"]["entity_kind"], event["event"]["entity_value"])
+            )[:2]
+        ]
+        opened = [
+            cluster.cli("event", "why", one, "--reader-key", reader, "--persons", store)["payload"]
+            for one in ids
+        ]
         assert_equal(opened, sent, "the decrypted payloads")
-        assert_equal(cluster.cli("dlq", "retry", "--all", "--config", config)["without_record"][:2], "2:", "skipped dead letters")
+        assert_equal(
+            cluster.cli("dlq", "retry", "--all", "--config", config)["without_record"][:2],
+            "2:",
+            "skipped dead letters",
+        )
         cluster.cli("person", "erase", name, "--persons", store)
         cluster.cli("snapshot", "save", cluster.home / "state.snapshot")
         wanted = [*(f"secrets/{node}/" for node in cluster.names), "/data/control.events.v1-0/"]
-        until("the control is everywhere", lambda: (found := " ".join(places(control))) and all(part in found for part in wanted))
+        until(
+            "the control is everywhere",
+            lambda: (found := " ".join(places(control))) and all(part in found for part in wanted),
+        )
         assert_equal(places(marker) | places(name), set(), "the places with the marker or the name")
         return f"marker and name are nowhere; the control is in {len(places(control))} files and topics"

@@ -25,7 +25,10 @@ class Log:
     def write(self, numbers) -> None:
         """Writes each line in two parts, and a line that the gateway filters after every tenth."""
         for number in numbers:
-            line = json.dumps({"ip": f"11.6.{number // 250 % 250}.{number % 250}", "number": number}).encode() + b"\n"
+            line = (
+                json.dumps({"ip": f"11.6.{number // 250 % 250}.{number % 250}", "number": number}).encode()
+                + b"\n"
+            )
             self.file.write(line[:9])
             self.file.write(line[9:] + (b"" if number % 10 else b'{"statistics": %d}\n' % number))
 
@@ -52,7 +55,11 @@ class Events:
         self.cluster, self.kind, self.first = setup.cluster, kind, setup.cluster.load(1)
 
     def found(self) -> list:
-        return [one["event"] for one in list(self.cluster.outcomes.values()) if one.get("event", {}).get("type") == self.kind]
+        return [
+            one["event"]
+            for one in list(self.cluster.outcomes.values())
+            if one.get("event", {}).get("type") == self.kind
+        ]
 
     def wait_for(self, gateway: Logged, count: int) -> None:
         gateway.until(f"{count} events", lambda: len(self.found()) >= count)
@@ -65,7 +72,9 @@ def gateway_file(setup: Setup) -> str:
     events, state, log = Events(setup, kind), path.with_name("state"), Log(path)
     log.write([-1])
     open_batches = 0
-    with new_gateway(setup, "gateway-1", "-file", 1, source=f'file = "{path}"\nstate = "{state}"', kind=kind) as gateway:
+    with new_gateway(
+        setup, "gateway-1", "-file", 1, source=f'file = "{path}"\nstate = "{state}"', kind=kind
+    ) as gateway:
         gateway.wait_for_log("gateway_following")
         offset = log.file.tell()
         log.file.write(b"no JSON\n")
@@ -90,10 +99,18 @@ def gateway_file(setup: Setup) -> str:
         log.write([rounds * size])
         events.wait_for(gateway, rounds * size + 1)
         _wait_until_finished(gateway, state)
-        assert_equal(run(gateway.command, codes=(1,), env=setup.cluster.env), "", "the output of a second gateway")
+        assert_equal(
+            run(gateway.command, codes=(1,), env=setup.cluster.env), "", "the output of a second gateway"
+        )
         gateway.stop(signal.SIGTERM)
-    assert_same_list(applied_numbers(setup, kind, events.first), list(range(rounds * size + 1)), "numbers in the applied events")
-    assert_equal(gateway.logged("gateway_lines_lost") + gateway.logged("gateway_numbers_skipped"), [], "warnings")
+    assert_same_list(
+        applied_numbers(setup, kind, events.first),
+        list(range(rounds * size + 1)),
+        "numbers in the applied events",
+    )
+    assert_equal(
+        gateway.logged("gateway_lines_lost") + gateway.logged("gateway_numbers_skipped"), [], "warnings"
+    )
     dead = dead_letters_in(Path(f"{state}.dead"))
     found = {(one["place"], one["code"], one["record"]) for one in dead}
     assert_equal(found, {(f"{path}@{offset}", "event.malformed", "no JSON")}, "dead letters")
@@ -116,18 +133,24 @@ def gateway_behind(setup: Setup) -> str:
     """Without a quorum the source waits and warns. It keeps deleted files, and reports one that was lost while it was down."""
     kind, path, paused = "Scan.Behind.v1", setup.folder("behind") / "alerts.json", setup.cluster.nodes[2:]
     events, state = Events(setup, kind), path.with_name("state")
-    with new_gateway(setup, "gateway-1", "-behind", 2, source=f'file = "{path}"\nstate = "{state}"', kind=kind) as gateway:
+    with new_gateway(
+        setup, "gateway-1", "-behind", 2, source=f'file = "{path}"\nstate = "{state}"', kind=kind
+    ) as gateway:
         assert_in("does not exist yet", gateway.wait_for_log("gateway_log_missing")["note"], "the warning")
         try:
             for node in paused:
                 node.child.send_signal(signal.SIGSTOP)
             log = Log(path)
             log.write(range(10))
-            assert_equal(gateway.wait_for_log("gateway_behind")["unread_bytes"], path.stat().st_size, "unread bytes")
+            assert_equal(
+                gateway.wait_for_log("gateway_behind")["unread_bytes"], path.stat().st_size, "unread bytes"
+            )
             for number in (1, 2):
                 log.rotate()
                 log.write(range(number * 10, number * 10 + 10))
-                gateway.until("a warning", lambda: gateway.logged("gateway_behind")[-1]["rotated_files"] == number)
+                gateway.until(
+                    "a warning", lambda: gateway.logged("gateway_behind")[-1]["rotated_files"] == number
+                )
             for number in (1, 2):
                 Path(f"{path}.{number}").unlink()
         finally:
@@ -141,7 +164,9 @@ def gateway_behind(setup: Setup) -> str:
         log.write([30])
         path.unlink()
         assert_equal(gateway.start().wait_for_log("gateway_lines_lost")["file"], str(path), "the lost file")
-    assert_same_list(applied_numbers(setup, kind, events.first), list(range(30)), "numbers in the applied events")
+    assert_same_list(
+        applied_numbers(setup, kind, events.first), list(range(30)), "numbers in the applied events"
+    )
     return "warned at each rotation without a quorum, read two deleted files, reported a file lost while down"
 
 
@@ -150,13 +175,28 @@ def _journald(setup: Setup, folder: Path, before: str = "true") -> Process:
     (folder / "run").mkdir(exist_ok=True)
     (folder / "id").write_text("0123456789abcdef" * 2 + "\n")
     script = f"{before} && mount --bind run /run && mount --bind id /etc/machine-id && exec /lib/systemd/systemd-journald"
-    return Process(setup.logs / f"{folder.name}d.log", ["unshare", "--map-root-user", "--mount", "sh", "-c", script], cwd=folder)
+    return Process(
+        setup.logs / f"{folder.name}d.log",
+        ["unshare", "--map-root-user", "--mount", "sh", "-c", script],
+        cwd=folder,
+    )
 
 
 def gateway_journal_secrets(setup: Setup) -> str:
     """A journal source waits for its reader, and leaves neither entry nor name in an event, a dead letter, its state or its log."""
-    cluster, kind, folder, marker, name = setup.cluster, "Scan.Secret.v1", setup.folder("secret-journal"), token_hex(12), token_hex(12)
-    events, address, key, store = Events(setup, kind), folder / "run/systemd/journal/socket", folder / "journal.key", folder / "persons"
+    cluster, kind, folder, marker, name = (
+        setup.cluster,
+        "Scan.Secret.v1",
+        setup.folder("secret-journal"),
+        token_hex(12),
+        token_hex(12),
+    )
+    events, address, key, store = (
+        Events(setup, kind),
+        folder / "run/systemd/journal/socket",
+        folder / "journal.key",
+        folder / "persons",
+    )
     source = f"""journal = ["--directory={folder}/run/log/journal", "SYSLOG_IDENTIFIER=detector"]
         state = "{folder}/state"
         begin = "oldest"
@@ -168,8 +208,19 @@ def gateway_journal_secrets(setup: Setup) -> str:
         journald.until("the journal's socket", address.exists)
         # The first entry becomes a dead letter: a binary field is a list of numbers, which the gateway cannot shorten.
         for padding in ("\nPADDING=" + "\x01" * 70_000, ""):
-            sender.sendto(f"SYSLOG_IDENTIFIER=detector\nMESSAGE={name} from 11.7.0.2 {marker}{padding}\n".encode(), str(address))
-        with new_gateway(setup, "gateway-1", "-secret-journal", 4, f'[persons]\nstore = "{store}"', source=source, kind=kind) as gateway:
+            sender.sendto(
+                f"SYSLOG_IDENTIFIER=detector\nMESSAGE={name} from 11.7.0.2 {marker}{padding}\n".encode(),
+                str(address),
+            )
+        with new_gateway(
+            setup,
+            "gateway-1",
+            "-secret-journal",
+            4,
+            f'[persons]\nstore = "{store}"',
+            source=source,
+            kind=kind,
+        ) as gateway:
             gateway.wait_for_log("gateway_not_ready")
             cluster.cli("keys", "create", key, "--role", "reader", "--open-keys", "--periods", 2)
             cluster.cli("reader", "set", "journal", f"{key}.pub", "--tenant", "acme", *cluster.administrators)
@@ -178,10 +229,20 @@ def gateway_journal_secrets(setup: Setup) -> str:
             _wait_until_finished(gateway, folder / "state")
     [event] = until("the search", lambda: cluster.cli("event", "list", "--type", kind)["events"])
     opened = cluster.cli("event", "why", event["id"], "--reader-key", key, "--persons", store)
-    assert_equal((opened["person"], json.loads(opened["payload"])["MESSAGE"]), (name, f"{name} from 11.7.0.2 {marker}"), "the event")
+    assert_equal(
+        (opened["person"], json.loads(opened["payload"])["MESSAGE"]),
+        (name, f"{name} from 11.7.0.2 {marker}"),
+        "the event",
+    )
     [sent] = events.found()
-    texts = [json.dumps(sent).encode(), b64decode(sent["payload"]), *map(Path.read_bytes, (gateway.log, folder / "state", folder / "state.dead"))]
-    assert_equal([text for text in texts if marker.encode() in text or name.encode() in text], [], "clear text")
+    texts = [
+        json.dumps(sent).encode(),
+        b64decode(sent["payload"]),
+        *map(Path.read_bytes, (gateway.log, folder / "state", folder / "state.dead")),
+    ]
+    assert_equal(
+        [text for text in texts if marker.encode() in text or name.encode() in text], [], "clear text"
+    )
     return "waited for the reader; the event decrypts, and no file of the gateway has the entry or the name"
 
 
@@ -212,7 +273,9 @@ def gateway_journal(setup: Setup) -> str:
                 write([-2], "another")
                 events.wait_for(gateway, first + 1)
                 write(range(first + size // 2, first + size))
-                gateway.until("an open batch", lambda: _has_open_batch(state) or len(events.found()) >= first + size)
+                gateway.until(
+                    "an open batch", lambda: _has_open_batch(state) or len(events.found()) >= first + size
+                )
                 gateway.stop()
                 if first == size:
                     journald.child.send_signal(signal.SIGUSR2)  # The signal rotates the journal.
@@ -242,7 +305,9 @@ def gateway_reboot(setup: Setup) -> str:
 
     (folder / "run/log/journal").mkdir(parents=True, exist_ok=True)
     with gateway:
-        gateway.until("a warning about the empty journal", lambda: "shows no entry" in gateway.log.read_text())
+        gateway.until(
+            "a warning about the empty journal", lambda: "shows no entry" in gateway.log.read_text()
+        )
 
     (folder / "boot").write_text(f"{uuid4()}\n")
     with _journald(setup, folder, "mount --bind boot /proc/sys/kernel/random/boot_id") as journald:
@@ -259,6 +324,10 @@ def gateway_reboot(setup: Setup) -> str:
             events.wait_for(gateway, 2)
             write("11.8.0.3")
             events.wait_for(gateway, 3)
-    assert_equal([event["entity_value"] for event in events.found()], ["11.8.0.1", "11.8.0.2", "11.8.0.3"], "the subjects")
+    assert_equal(
+        [event["entity_value"] for event in events.found()],
+        ["11.8.0.1", "11.8.0.2", "11.8.0.3"],
+        "the subjects",
+    )
     assert_equal(gateway.logged("gateway_lines_lost"), [], "warnings")
     return "read the rest of the previous boot, and followed the new one"

@@ -33,8 +33,21 @@ from forwarder import Setup
 # tests/e2e/tests/suites.rs registers each suite. Its scenarios share the servers and one chain, which most sinks replay
 # from the start. Large loads therefore come late.
 SUITES = {
-    "envelopes": (envelopes.check, envelopes.proof, envelopes.schema, envelopes.dsmil, envelopes.ocsf, envelopes.cef),
-    "archive": (archive.state, archive.tables, archive.changed_hash, archive_validators.equivocation, archive_validators.epochs),
+    "envelopes": (
+        envelopes.check,
+        envelopes.proof,
+        envelopes.schema,
+        envelopes.dsmil,
+        envelopes.ocsf,
+        envelopes.cef,
+    ),
+    "archive": (
+        archive.state,
+        archive.tables,
+        archive.changed_hash,
+        archive_validators.equivocation,
+        archive_validators.epochs,
+    ),
     "delivery": (
         delivery.dead_letters,
         delivery.rejections,
@@ -53,7 +66,12 @@ SUITES = {
         sources.gateway_undecided,
         sources.gateway_group,
     ),
-    "logs": (gateway_secrets.gateway_secrets, log_sources.gateway_behind, log_sources.gateway_file, persons.persons),
+    "logs": (
+        gateway_secrets.gateway_secrets,
+        log_sources.gateway_behind,
+        log_sources.gateway_file,
+        persons.persons,
+    ),
     "chat": (chat.chat,),
     "sensor-silence": (sensors.sensor_silence,),
     "forged-flood": (sensors.forged_flood,),
@@ -70,7 +88,11 @@ def main(program: str, logs: str, suite: str) -> int:
     random.seed(os.environ.get("SEED"))
     chosen = {scenario.__name__.replace("_", "-"): scenario for scenario in SUITES[suite]}
     # The user's own cluster, collector and AWS account must stay out of the test.
-    for name in [name for name in os.environ if name.startswith(("AWS_", "CYBERMESH_", "OTEL_")) and name != "CYBERMESH_CACHE"]:
+    for name in [
+        name
+        for name in os.environ
+        if name.startswith(("AWS_", "CYBERMESH_", "OTEL_")) and name != "CYBERMESH_CACHE"
+    ]:
         del os.environ[name]
     os.environ.update(AWS_ACCESS_KEY_ID="test", AWS_SECRET_ACCESS_KEY="test", no_proxy="127.0.0.1,localhost")
     # The exception unwinds the stack, which ends all children.

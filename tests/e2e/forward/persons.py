@@ -30,19 +30,26 @@ def persons(setup: Setup) -> str:
 def _persons(setup: Setup, stack: ExitStack) -> str:
     cluster, folder, address = setup.cluster, setup.folder("persons-redis"), f"127.0.0.1:{free_port()}"
     server = Redis(folder, setup.logs, setup.tls, stack)
-    raw, keys = redis.Redis("127.0.0.1", server.port), {name: setup.root / f"{name}.key" for name in ("soc", "wrong")}
+    raw, keys = (
+        redis.Redis("127.0.0.1", server.port),
+        {name: setup.root / f"{name}.key" for name in ("soc", "wrong")},
+    )
 
     def command(*words) -> str:
         return run([setup.program, *words], env=cluster.env)
 
     def post(user: str) -> dict:
         body = json.dumps({"ip": "11.9.0.1", "user": user, "note": MARKER}).encode()
-        with open_url(Request(f"http://{address}/logins", body, {"content-type": "application/json"}), timeout=TIMEOUT_S) as answer:
+        with open_url(
+            Request(f"http://{address}/logins", body, {"content-type": "application/json"}), timeout=TIMEOUT_S
+        ) as answer:
             return json.load(answer)["events"][0]
 
     for key in keys.values():
         command("keys", "create", key, "--role", "reader", "--open-keys")
-    administrators = [word for number in (1, 2) for word in ("--key", cluster.home / f"administrators/admin-{number}.key")]
+    administrators = [
+        word for number in (1, 2) for word in ("--key", cluster.home / f"administrators/admin-{number}.key")
+    ]
     command("reader", "set", "soc", f"{keys['soc']}.pub", "--tenant", "acme", *administrators)
     try:
         command("rule", "deny", f"person:{NAME}", "--reason", "test", "--persons", server.url)
@@ -54,7 +61,9 @@ def _persons(setup: Setup, stack: ExitStack) -> str:
 
     table = f'[persons]\nstore = "{server.url}"\npersons_max = 2\nkeep = "2d"\n'
     source = 'http = "/logins"\nencrypt_for = "soc"\nperson = "${record.user}"\nlabels = { user = "${record.user}" }'
-    gateway = new_gateway(setup, "gateway-1", "-persons", 9, f'listen = "{address}"\n{table}', source=source, kind=KIND)
+    gateway = new_gateway(
+        setup, "gateway-1", "-persons", 9, f'listen = "{address}"\n{table}', source=source, kind=KIND
+    )
     metrics = f"127.0.0.1:{free_port()}"
     gateway.command += ["--metrics", metrics]
     assert_equal(raw.get("cybermesh:persons:store"), None, "the mark before the first gateway")
@@ -65,8 +74,14 @@ def _persons(setup: Setup, stack: ExitStack) -> str:
     entries = {key: raw.get(key) for key in raw.keys("cybermesh:persons:p-*")}
     assert_equal(len(entries), 2, "the entries of a full store")
     with open_url(f"http://{metrics}/metrics", timeout=TIMEOUT_S) as answer:
-        assert_in('cybermesh_gateway_unstored_total{source="/logins"} 1\n', answer.read().decode(), "the metrics")
-    assert_equal({round(raw.ttl(key) / 86_400) for key in raw.keys("cybermesh:persons:[np]-*")}, {2}, "the days until the expiry")
+        assert_in(
+            'cybermesh_gateway_unstored_total{source="/logins"} 1\n', answer.read().decode(), "the metrics"
+        )
+    assert_equal(
+        {round(raw.ttl(key) / 86_400) for key in raw.keys("cybermesh:persons:[np]-*")},
+        {2},
+        "the days until the expiry",
+    )
     secret = next(entry[32:64] for entry in entries.values() if entry.endswith(NAME.encode()))
     raw.save()
     assert_equal(_files_with(folder, secret), {".aof", ".rdb"}, "the files with the secret")
@@ -95,23 +110,41 @@ def _persons(setup: Setup, stack: ExitStack) -> str:
     server.down()
     with forward("named") as forwarder:
         for sink in ("named", "named_archive"):
-            assert_in("store of persons", forwarder.wait_for_log("sink_unavailable", sink)["error"], "the outage")
+            assert_in(
+                "store of persons", forwarder.wait_for_log("sink_unavailable", sink)["error"], "the outage"
+            )
         server.up()
         forwarder.reach(height, "named", "named_wrong", "named_archive")
     events, archived = delivered("named")
-    assert_equal([(one["labels"]["user"], one["data"]["note"]) for one in events[:3]], [(one, MARKER) for one in (NAME, "bob", NAME)], "the events")
+    assert_equal(
+        [(one["labels"]["user"], one["data"]["note"]) for one in events[:3]],
+        [(one, MARKER) for one in (NAME, "bob", NAME)],
+        "the events",
+    )
     assert_equal(archived, [("decrypted", NAME.encode(), True)], "the archived event")
     assert_in("payload.unreadable", forwarder.dead_letters("named_wrong")[0]["reason"], "the dead letter")
-    assert_equal(_files_with(forwarder.data, NAME.encode(), MARKER.encode()), set(), "the forwarder's files with clear text")
+    assert_equal(
+        _files_with(forwarder.data, NAME.encode(), MARKER.encode()),
+        set(),
+        "the forwarder's files with clear text",
+    )
 
     raw.config_set("rdbcompression", "no")
     assert_in("1 person erased", command("person", "erase", NAME, "--persons", server.url), "the answer")
-    assert_equal(_files_with(folder, secret, NAME.encode()), set(), "the files of Redis with the secret or the name")
+    assert_equal(
+        _files_with(folder, secret, NAME.encode()), set(), "the files of Redis with the secret or the name"
+    )
     assert_equal(_files_with(folder, b"acme\0bob"), {".rdb"}, "the files with another person")
     assert_in("0 persons erased", command("person", "erase", "--persons", server.url), "the pending erasures")
     with forward("erased") as forwarder:
         forwarder.reach(height, "erased", "erased_archive")
     events, archived = delivered("erased")
-    assert_equal([(one.get("erased"), bool(one["payload"])) for one in events[:3]], [(True, False), (None, True), (True, False)], "the marks")
-    assert_equal((archived, NAME in json.dumps(events)), ([("payload.erased", None, None)], False), "the erased person")
+    assert_equal(
+        [(one.get("erased"), bool(one["payload"])) for one in events[:3]],
+        [(True, False), (None, True), (True, False)],
+        "the marks",
+    )
+    assert_equal(
+        (archived, NAME in json.dumps(events)), ([("payload.erased", None, None)], False), "the erased person"
+    )
     return "names and payloads restored with valid proofs; after the erasure, no file of Redis has secret or name"

@@ -30,8 +30,25 @@ source = [
 
 def _shorten_periods(cluster: Cluster, *others: str) -> None:
     motion = cluster.home / "periods.gov"
-    terms = ["--reason", "test", "--until-height", 100000, "--genesis", cluster.endpoints["genesis"], "--out", motion]
-    cluster.cli("gov", "propose", "change-parameters", "agent_ack_min_ms=500", f"agent_ack_quiet_ms={PERIOD_S * 1000}", *others, *terms)
+    terms = [
+        "--reason",
+        "test",
+        "--until-height",
+        100000,
+        "--genesis",
+        cluster.endpoints["genesis"],
+        "--out",
+        motion,
+    ]
+    cluster.cli(
+        "gov",
+        "propose",
+        "change-parameters",
+        "agent_ack_min_ms=500",
+        f"agent_ack_quiet_ms={PERIOD_S * 1000}",
+        *others,
+        *terms,
+    )
     for key in cluster.administrators[1::2]:
         cluster.cli("gov", "sign", motion, "--key", key)
     cluster.cli("gov", "submit", motion)
@@ -40,7 +57,11 @@ def _shorten_periods(cluster: Cluster, *others: str) -> None:
 def _sources(cluster: Cluster, field: str) -> dict:
     """Returns a field of each source, by its name within the host."""
     detectors = cluster.get("/v1/detectors")["detectors"]
-    return {row["name"].split("/")[1]: row.get(field) for detector in detectors for row in detector.get("sources", [])}
+    return {
+        row["name"].split("/")[1]: row.get(field)
+        for detector in detectors
+        for row in detector.get("sources", [])
+    }
 
 
 def sensor_silence(setup: Setup) -> str:
@@ -49,7 +70,14 @@ def sensor_silence(setup: Setup) -> str:
     _shorten_periods(cluster, "max_age_ms=10000")
     (folder / "auth.log").touch()
     (folder / "gateway.toml").write_text(SOURCES.format(redis=setup.redis.url))
-    command = [setup.program, "gateway", "--config", folder / "gateway.toml", "--key", cluster.home / "producers/gateway-1.key"]
+    command = [
+        setup.program,
+        "gateway",
+        "--config",
+        folder / "gateway.toml",
+        "--key",
+        cluster.home / "producers/gateway-1.key",
+    ]
     with_url = SimpleNamespace(env=cluster.env | {"WEBHOOK_URL": f"{webhook.url}/hooks/{TOKEN}"})
     healthy = dict.fromkeys(["sshd", "suricata-2", "suricata-3", "source-4"], "healthy")
 
@@ -58,9 +86,13 @@ def sensor_silence(setup: Setup) -> str:
         with Logged(setup.logs / "sensor.log", command, env=cluster.env) as gateway:
             gateway.until("healthy sources", lambda: _sources(cluster, "state") == healthy)
             (folder / "auth.log").unlink()
-            gateway.until("the message about the deleted log", lambda: "/sshd` is stale" in "".join(webhook.texts))
+            gateway.until(
+                "the message about the deleted log", lambda: "/sshd` is stale" in "".join(webhook.texts)
+            )
             (folder / "auth.log").touch()
-            gateway.until("the message about the new log", lambda: "/sshd` is healthy again" in "".join(webhook.texts))
+            gateway.until(
+                "the message about the new log", lambda: "/sshd` is healthy again" in "".join(webhook.texts)
+            )
             assert_equal(len(webhook.texts), 2, "messages about a living gateway")
         forwarder.until("the messages", lambda: len(webhook.starting("Sensor")) >= 2 + len(healthy))
     for name in healthy:
@@ -69,7 +101,9 @@ def sensor_silence(setup: Setup) -> str:
     # Each source has one record for its first report, and the deleted log has two more. All later ones are about the silence.
     records = list(cluster.records(cluster.height(), "control.agents.v1").values())
     stale_s = cluster.decisions[records[2 * len(healthy) + 1]["height"] - 1].time_us / 1e6
-    silence_s = stale_s - max(datetime.fromisoformat(at).timestamp() for at in _sources(cluster, "reported_at").values())
+    silence_s = stale_s - max(
+        datetime.fromisoformat(at).timestamp() for at in _sources(cluster, "reported_at").values()
+    )
     assert_equal(PERIOD_S < silence_s <= 3 * PERIOD_S, True, f"{silence_s} s of silence fit three periods")
     return f"{len(healthy)} sources were stale after {silence_s / PERIOD_S:.1f} periods, and the webhook heard of each"
 
@@ -83,22 +117,46 @@ def _alert(address: str, **flow) -> str:
 def forged_flood(setup: Setup) -> str:
     """An attacker is blocked although its alert follows forged ones that would use 70 minutes of the quota."""
     init = ("--producer", "ids:suricata", "--policy", "suricata")
-    cluster, log, port = Cluster(setup.program, setup.root / "flooded", setup.logs, setup.stack, init=init), setup.root / "eve.json", free_port()
+    cluster, log, port = (
+        Cluster(setup.program, setup.root / "flooded", setup.logs, setup.stack, init=init),
+        setup.root / "eve.json",
+        free_port(),
+    )
     _shorten_periods(cluster)
     (setup.root / "limits.yaml").write_text(QUOTA)
     cluster.cli("policy", "add", setup.root / "limits.yaml", *cluster.administrators, cwd=cluster.home)
     log.touch()
-    options = ["--home-network", "192.168.0.0/16", "--key", cluster.home / "producers/ids.key", "--metrics", f"127.0.0.1:{port}"]
+    options = [
+        "--home-network",
+        "192.168.0.0/16",
+        "--key",
+        cluster.home / "producers/ids.key",
+        "--metrics",
+        f"127.0.0.1:{port}",
+    ]
 
     def counts() -> dict:
         with open_url(f"http://127.0.0.1:{port}/metrics", timeout=TIMEOUT_S) as answer:
-            return {kind: int(count) for kind, count in re.findall(r'gateway_records_total{kind="(\w+)".*} (\d+)', answer.read().decode())}
+            return {
+                kind: int(count)
+                for kind, count in re.findall(
+                    r'gateway_records_total{kind="(\w+)".*} (\d+)', answer.read().decode()
+                )
+            }
 
-    with Logged(setup.logs / "ids.log", [setup.program, "gateway", "--suricata", log, *options], env=cluster.env) as gateway:
+    with Logged(
+        setup.logs / "ids.log", [setup.program, "gateway", "--suricata", log, *options], env=cluster.env
+    ) as gateway:
         gateway.wait_for_log("gateway_following")
         first, last = (_alert(f"11.9.0.{host}", proto="TCP", app_proto="http") for host in (1, 2))
         log.write_text(first + _alert("11.9.1.1", proto="UDP") * FORGED + last)
-        gateway.until("both blocks", lambda: all(f"11.9.0.{host}" in json.dumps(cluster.cli("rule", "list")) for host in (1, 2)))
+        gateway.until(
+            "both blocks",
+            lambda: all(f"11.9.0.{host}" in json.dumps(cluster.cli("rule", "list")) for host in (1, 2)),
+        )
         until("the metrics", lambda: counts()["read"] == FORGED + 2 and counts()["dropped"] > 0.9 * FORGED)
-        until("the report", lambda: int(_sources(cluster, "dropped").get("suricata") or 0) == counts()["dropped"])
+        until(
+            "the report",
+            lambda: int(_sources(cluster, "dropped").get("suricata") or 0) == counts()["dropped"],
+        )
         return f"dropped {counts()['dropped']} of {FORGED} forged alerts, and blocked both attackers"

@@ -33,7 +33,9 @@ clearance = "${{record.?clearance.orValue(0)}}"
 """
 
 
-def new_gateway(setup: Setup, producer: str, suffix: str = "", number: int = 0, top: str = "", **settings) -> Logged:
+def new_gateway(
+    setup: Setup, producer: str, suffix: str = "", number: int = 0, top: str = "", **settings
+) -> Logged:
     config, key = setup.root / f"{producer}{suffix}.toml", setup.cluster.home / f"producers/{producer}.key"
     config.write_text(SETTINGS.format(number=number, top=top, **settings))
     command = [setup.program, "gateway", "--config", config, "--key", key]
@@ -42,16 +44,24 @@ def new_gateway(setup: Setup, producer: str, suffix: str = "", number: int = 0, 
 
 def dead_entries(setup: Setup, stream: str) -> list:
     """Returns the place and the code of each dead letter of a Redis stream."""
-    letters = [letter for path in setup.cluster.home.glob("producers/*.dead") for letter in dead_letters_in(path)]
-    return [(letter["place"], letter["code"]) for letter in letters if letter["place"].startswith(f"{stream}#")]
+    letters = [
+        letter for path in setup.cluster.home.glob("producers/*.dead") for letter in dead_letters_in(path)
+    ]
+    return [
+        (letter["place"], letter["code"]) for letter in letters if letter["place"].startswith(f"{stream}#")
+    ]
 
 
 def applied_numbers(setup: Setup, kind: str, first: int) -> list:
     """Returns the sorted numbers in the applied events of a type. No event after the height `first` may be rejected."""
-    records = [record for record in setup.cluster.records(setup.cluster.load(1)).values() if record["height"] > first]
+    records = [
+        record for record in setup.cluster.records(setup.cluster.load(1)).values() if record["height"] > first
+    ]
     assert_equal([record for record in records if record["topic"] == "control.dlq.v1"], [], "rejected events")
     applied = [record["event"] for record in records if record["topic"] == EVENTS and record.get("event")]
-    return sorted(json.loads(b64decode(event["payload"]))["number"] for event in applied if event["type"] == kind)
+    return sorted(
+        json.loads(b64decode(event["payload"]))["number"] for event in applied if event["type"] == kind
+    )
 
 
 def gateway_http(setup: Setup) -> str:
@@ -79,13 +89,19 @@ def gateway_http(setup: Setup) -> str:
         gateway.stop()
         gateway.start().wait_for_log("gateway_listening", beyond=1)
         answers.append(send_request(record))
-    assert_equal([(status, bool(problem["code"])) for status, problem in refusals], [(422, True)] * 2, "refusals")
+    assert_equal(
+        [(status, bool(problem["code"])) for status, problem in refusals], [(422, True)] * 2, "refusals"
+    )
     for status, report in answers:
         (answer,) = report["events"]
         assert_equal((status, answer["outcome"]), (200, "event.applied"), "the answer")
         assert_equal(answer["height"], cluster.applied([answer["id"]]), "the height in the answer")
         event = cluster.outcomes[answer["id"]]["event"]
-        assert_equal((event["layer"], event["clearance"], b64decode(event["payload"]).decode()), (3, 5, record), "the event")
+        assert_equal(
+            (event["layer"], event["clearance"], b64decode(event["payload"]).decode()),
+            (3, 5, record),
+            "the event",
+        )
     return f"200 with id and outcome, also after a kill; 422 with {', '.join(problem['code'] for _, problem in refusals)}"
 
 
@@ -101,7 +117,9 @@ def gateway_redis(setup: Setup) -> str:
     def add(numbers) -> str:
         with client.pipeline() as pipeline:
             for number in numbers:
-                pipeline.xadd("inbound", {"json": json.dumps({"ip": f"11.3.0.{number % 100}", "number": number})})
+                pipeline.xadd(
+                    "inbound", {"json": json.dumps({"ip": f"11.3.0.{number % 100}", "number": number})}
+                )
             return pipeline.execute()[-1]
 
     invalid = client.xadd("inbound", {"json": "{"})
@@ -122,7 +140,9 @@ def gateway_redis(setup: Setup) -> str:
         position = "cybermesh:gateway:cybermesh-gateway:inbound"
         gateway.until("the last entry", lambda: (client.get(position) or "").startswith(f"{last} "))
         gateway.stop(signal.SIGTERM)
-    assert_same_list(applied_numbers(setup, kind, first), list(range(kills * size)), "numbers in the applied events")
+    assert_same_list(
+        applied_numbers(setup, kind, first), list(range(kills * size)), "numbers in the applied events"
+    )
     assert_equal(dead_entries(setup, "inbound"), [(f"inbound#{invalid}", "event.malformed")], "dead letters")
     return f"{kills * size} entries, {kills} kills: one event each; one dead letter"
 
@@ -142,7 +162,9 @@ def gateway_retry(setup: Setup) -> str:
     with new_gateway(setup, "gateway-2", "retry", number=77, top=top, source=source, kind=kind) as gateway:
         gateway.until("the dead letters", lambda: len(dead_entries(setup, "retried")) == size)
         file = cluster.home / "producers/gateway-2.key.77.dead"
-        gateway.until("their confirmation", lambda: file.read_text().count(dead_letters_in(file)[-1]["id"]) == 2)
+        gateway.until(
+            "their confirmation", lambda: file.read_text().count(dead_letters_in(file)[-1]["id"]) == 2
+        )
         gateway.stop(signal.SIGTERM)
         listed = dlq("list")
         assert_equal(listed["result"], f"{size} dead letters", "the list")
@@ -160,11 +182,17 @@ def gateway_pair(setup: Setup) -> str:
     size = 200 if SHORT else 2000
     cluster, client, kind = setup.cluster, setup.redis.client, "Scan.Shared.v1"
     first, position = cluster.load(1), "cybermesh:gateway:cybermesh-gateway:shared"
-    settings = {"top": f'redis = "{setup.redis.url}"', "source": 'redis = "shared"\nbegin = "oldest"', "kind": kind}
+    settings = {
+        "top": f'redis = "{setup.redis.url}"',
+        "source": 'redis = "shared"\nbegin = "oldest"',
+        "kind": kind,
+    }
     one, other = (new_gateway(setup, "gateway-3", suffix, **settings) for suffix in "ab")
 
     def add(number: int, entry: str = "*") -> str:
-        return client.xadd("shared", {"json": json.dumps({"ip": f"11.4.0.{number % 100}", "number": number})}, entry)
+        return client.xadd(
+            "shared", {"json": json.dumps({"ip": f"11.4.0.{number % 100}", "number": number})}, entry
+        )
 
     def finish(entry: str) -> None:
         one.until(f"entry {entry}", lambda: (client.get(position) or "").startswith(f"{entry} "))
@@ -181,21 +209,31 @@ def gateway_pair(setup: Setup) -> str:
         for gateway in (one, other):
             lines = gateway.until(
                 "the report of lower IDs",
-                lambda: [line for line in gateway.logged("gateway_retry") if f"ends at {lower}," in line["error"]],
+                lambda: [
+                    line for line in gateway.logged("gateway_retry") if f"ends at {lower}," in line["error"]
+                ],
             )
             assert_in(f"delete the Redis key {position}", lines[0]["error"], "the remedy")
         client.delete(position)
         finish(lower)
-    assert_same_list(applied_numbers(setup, kind, first), list(range(size + 1)), "numbers in the applied events")
+    assert_same_list(
+        applied_numbers(setup, kind, first), list(range(size + 1)), "numbers in the applied events"
+    )
     assert_equal(dead_entries(setup, "shared"), [], "dead letters")
-    return f"{size} entries, two processes: each applied once; gateway_retry for lower IDs, and the remedy works"
+    return (
+        f"{size} entries, two processes: each applied once; gateway_retry for lower IDs, and the remedy works"
+    )
 
 
 def gateway_undecided(setup: Setup) -> str:
     """The position stays before an entry while the chain cannot decide its event."""
     cluster, client, kind = setup.cluster, setup.redis.client, "Scan.Waiting.v1"
     key, paused = "cybermesh:gateway:cybermesh-gateway:waiting", cluster.nodes[2:]
-    settings = {"top": f'redis = "{setup.redis.url}"', "source": 'redis = "waiting"\nbegin = "oldest"', "kind": kind}
+    settings = {
+        "top": f'redis = "{setup.redis.url}"',
+        "source": 'redis = "waiting"\nbegin = "oldest"',
+        "kind": kind,
+    }
 
     def position() -> str:
         return client.get(key).partition(" ")[0]
@@ -232,13 +270,19 @@ def gateway_group(setup: Setup) -> str:
     dying, heir = (new_gateway(setup, "gateway-2", f"-{number}", number, **settings) for number in (1, 2))
 
     def add(numbers) -> list:
-        return [client.xadd("grouped", {"json": json.dumps({"ip": "11.8.0.1", "number": number})}) for number in numbers]
+        return [
+            client.xadd("grouped", {"json": json.dumps({"ip": "11.8.0.1", "number": number})})
+            for number in numbers
+        ]
 
     def pending() -> list:
         return client.xpending_range("grouped", "sensors", "-", "+", 1000)
 
     def finish(entry: str) -> None:
-        heir.until("acknowledgements", lambda: client.xinfo_groups("grouped")[0]["last-delivered-id"] == entry and not pending())
+        heir.until(
+            "acknowledgements",
+            lambda: client.xinfo_groups("grouped")[0]["last-delivered-id"] == entry and not pending(),
+        )
 
     add([-1])
     with dying:
@@ -275,7 +319,9 @@ def gateway_group(setup: Setup) -> str:
                 heir.stop()
                 heir.start()
             finish(last)
-    assert_same_list(applied_numbers(setup, kind, first), sorted([*range(size)] * 2), "numbers in the applied events")
+    assert_same_list(
+        applied_numbers(setup, kind, first), sorted([*range(size)] * 2), "numbers in the applied events"
+    )
     events = [one["event"] for one in cluster.outcomes.values() if one.get("event", {}).get("type") == kind]
     inherited = [event["seq"] for event in events if event["stream"] == 64 and event["seq"] in reserved]
     assert_same_list(sorted(inherited), reserved, "numbers of the dead consumer")

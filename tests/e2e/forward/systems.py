@@ -39,7 +39,10 @@ class Redis:
 
     def __init__(self, folder: Path, logs: Path, tls: Path, stack: ExitStack):
         self.port, self.tls_port = free_port(), free_port()
-        self.url, self.client = f"redis://127.0.0.1:{self.port}", redis.Redis("127.0.0.1", self.port, decode_responses=True)
+        self.url, self.client = (
+            f"redis://127.0.0.1:{self.port}",
+            redis.Redis("127.0.0.1", self.port, decode_responses=True),
+        )
         settings = {"bind": "127.0.0.1", "port": self.port, "dir": folder, "appendonly": "yes", "save": ""}
         settings |= {"tls-port": self.tls_port, "tls-auth-clients": "no"}
         settings |= {"tls-cert-file": tls / "tls.crt", "tls-key-file": tls / "tls.key"}
@@ -81,12 +84,34 @@ class Postgres:
             options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
             for path in (folder, *folder.iterdir()):
                 os.chown(path, user.pw_uid, user.pw_gid)
-        run([programs / "initdb", "-D", "data", "-U", "admin", "-A", "trust", "-E", "UTF8", "--no-locale", "-N"], **options)
+        run(
+            [
+                programs / "initdb",
+                "-D",
+                "data",
+                "-U",
+                "admin",
+                "-A",
+                "trust",
+                "-E",
+                "UTF8",
+                "--no-locale",
+                "-N",
+            ],
+            **options,
+        )
         rules = "hostssl all guarded 127.0.0.1/32 scram-sha-256\nhost all admin 127.0.0.1/32 trust\n"
         (folder / "data/pg_hba.conf").write_text(rules)
-        settings = [f"--port={self.port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--ssl=on"]
+        settings = [
+            f"--port={self.port}",
+            "--listen_addresses=127.0.0.1",
+            "--unix_socket_directories=",
+            "--ssl=on",
+        ]
         settings += [f"--ssl_cert_file={folder}/tls.crt", f"--ssl_key_file={folder}/tls.key"]
-        self.process = Process(logs / "postgres.log", [programs / "postgres", "-D", "data", *settings], **options)
+        self.process = Process(
+            logs / "postgres.log", [programs / "postgres", "-D", "data", *settings], **options
+        )
         stack.callback(self.down)
         self.up()
 
@@ -148,7 +173,11 @@ class Kafka:
         return {"name": name, "kafka": self.brokers, "to": topic}
 
     def entries(self, topic: str) -> list:
-        settings = self.settings | {"group.id": token_hex(8), "enable.partition.eof": True, "enable.auto.commit": False}
+        settings = self.settings | {
+            "group.id": token_hex(8),
+            "enable.partition.eof": True,
+            "enable.auto.commit": False,
+        }
         found = []
         with closing(confluent_kafka.Consumer(settings)) as consumer:
             consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
@@ -246,7 +275,9 @@ class Http(Proxy):
             def do_POST(self):
                 size = int(self.headers["content-length"])
                 body = self.rfile.read(size)
-                self.send_response(endpoint.receive(self.path, self.headers, body) if len(body) == size else 400)
+                self.send_response(
+                    endpoint.receive(self.path, self.headers, body) if len(body) == size else 400
+                )
                 self.send_header("retry-after", str(endpoint.retry_after))
                 self.send_header("content-length", "0")
                 self.end_headers()

@@ -78,7 +78,9 @@ class Backend:
             def do_POST(self):
                 body = self.rfile.read(int(self.headers["content-length"]))
                 if self.path == "/siem":
-                    backend.deliveries.append((self.headers["traceparent"], [json.loads(line) for line in body.splitlines()]))
+                    backend.deliveries.append(
+                        (self.headers["traceparent"], [json.loads(line) for line in body.splitlines()])
+                    )
                 else:
                     backend.store(gzip.decompress(body))
                 self.send_response(200)
@@ -98,13 +100,23 @@ class Backend:
         self.bytes += body
         for batch in ExportTraceServiceRequest.FromString(body).resource_spans:
             for span in (span for scope in batch.scope_spans for span in scope.spans):
-                attributes = {one.key: one.value.string_value for one in (*batch.resource.attributes, *span.attributes)}
-                ids = {"trace": span.trace_id.hex(), "id": span.span_id.hex(), "parent": span.parent_span_id.hex()}
+                attributes = {
+                    one.key: one.value.string_value for one in (*batch.resource.attributes, *span.attributes)
+                }
+                ids = {
+                    "trace": span.trace_id.hex(),
+                    "id": span.span_id.hex(),
+                    "parent": span.parent_span_id.hex(),
+                }
                 times = {"start": span.start_time_unix_nano, "end": span.end_time_unix_nano}
-                self.spans.append(SimpleNamespace(name=span.name, error=span.status.message, of=attributes, **ids, **times))
+                self.spans.append(
+                    SimpleNamespace(name=span.name, error=span.status.message, of=attributes, **ids, **times)
+                )
 
     def trace(self, traceparent: str, name: str | None = None) -> list:
-        return [span for span in list(self.spans) if span.trace == traceparent[3:35] and name in (None, span.name)]
+        return [
+            span for span in list(self.spans) if span.trace == traceparent[3:35] and name in (None, span.name)
+        ]
 
     def expect_tree(self, traceparent: str, expected: dict) -> None:
         """Waits until the trace has exactly these paths from its root, each with its number of spans."""
@@ -113,7 +125,13 @@ class Backend:
             spans = {span.id: span for span in self.trace(traceparent)}
 
             def path(span) -> str:
-                above = f"{path(spans[span.parent])} > " if span.parent in spans else "? > " if span.parent else ""
+                above = (
+                    f"{path(spans[span.parent])} > "
+                    if span.parent in spans
+                    else "? > "
+                    if span.parent
+                    else ""
+                )
                 return f"{above}{span.of['service.name']}:{span.name}"
 
             return Counter(map(path, spans.values()))
@@ -166,18 +184,33 @@ class Site:
         exporter = ["--otlp-exporter-endpoint", self.backend.url, "--otlp-exporter-protocol", "http"]
         self.rotel, variables = rotel(setup, stack, *exporter)
         provider = TracerProvider(resource=Resource({"service.name": "ids"}), shutdown_on_exit=False)
-        provider.add_span_processor(SimpleSpanProcessor(OTLPSpanExporter(f"{variables['OTEL_EXPORTER_OTLP_ENDPOINT']}/v1/traces")))
+        provider.add_span_processor(
+            SimpleSpanProcessor(OTLPSpanExporter(f"{variables['OTEL_EXPORTER_OTLP_ENDPOINT']}/v1/traces"))
+        )
         self.tracer = provider.get_tracer("detector")
         self.cluster = cluster = stack.enter_context(dev(setup.program, **variables))
         self.kafka = {"bootstrap.servers": cluster.endpoints["brokers"][0], "log_level": 0}
         self.from_kafka = self.produce(alert("203.0.113.8"))
-        command = [setup.program, "agent", "--home", cluster.home / "agent", "--file", self.folder / "denied", "--format", "plain"]
+        command = [
+            setup.program,
+            "agent",
+            "--home",
+            cluster.home / "agent",
+            "--file",
+            self.folder / "denied",
+            "--format",
+            "plain",
+        ]
         stack.enter_context(Process(setup.logs / "traced-agent.log", command, env=cluster.env))
         (self.folder / "gateway.toml").write_text(GATEWAY.format(port=self.port))
         command = [setup.program, "gateway", "--config", self.folder / "gateway.toml"]
-        self.gateway = stack.enter_context(Logged(setup.logs / "traced-gateway.log", command, env=cluster.env | variables))
+        self.gateway = stack.enter_context(
+            Logged(setup.logs / "traced-gateway.log", command, env=cluster.env | variables)
+        )
         sinks = [{"name": "siem", "http": f"{self.backend.url}/siem", "topics": [EVENTS, POLICY, DLQ]}]
-        sinks += [{"name": "lake", "kafka": self.kafka["bootstrap.servers"], "to": "lake", "topics": [POLICY]}]
+        sinks += [
+            {"name": "lake", "kafka": self.kafka["bootstrap.servers"], "to": "lake", "topics": [POLICY]}
+        ]
         traced = SimpleNamespace(env=cluster.env | variables | {"OTEL_SERVICE_NAME": "siem-feed"})
         self.forwarder = stack.enter_context(Forwarder(setup, "traced", sinks, cluster=traced))
         self.gateway.wait_for_log("gateway_listening")
@@ -194,8 +227,12 @@ class Site:
 
     def post(self, headers: dict, *records: str) -> None:
         with closing(HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S)) as connection:
-            connection.request("POST", "/ids", "\n".join(records), headers | {"content-type": "application/x-ndjson"})
-            assert_equal(connection.getresponse().status in (200, 202), True, "the gateway accepts the records")
+            connection.request(
+                "POST", "/ids", "\n".join(records), headers | {"content-type": "application/x-ndjson"}
+            )
+            assert_equal(
+                connection.getresponse().status in (200, 202), True, "the gateway accepts the records"
+            )
 
     def produce(self, record: str) -> str:
         producer = confluent_kafka.Producer(self.kafka)
@@ -217,10 +254,15 @@ class Site:
 
     def kafka_header(self, topic: str, part: str) -> str | None:
         """Returns the `traceparent` of the first message of a topic that contains a text."""
-        with closing(confluent_kafka.Consumer(self.kafka | {"group.id": "test", "enable.auto.commit": False})) as consumer:
+        with closing(
+            confluent_kafka.Consumer(self.kafka | {"group.id": "test", "enable.auto.commit": False})
+        ) as consumer:
             partitions = consumer.list_topics(topic, TIMEOUT_S).topics[topic].partitions
             consumer.assign([confluent_kafka.TopicPartition(topic, number, 0) for number in partitions])
-            message = until(f"a message of {topic}", lambda: (one := consumer.poll(1)) and part.encode() in one.value() and [one])[0]
+            message = until(
+                f"a message of {topic}",
+                lambda: (one := consumer.poll(1)) and part.encode() in one.value() and [one],
+            )[0]
         return dict(message.headers() or ()).get("traceparent", b"").decode() or None
 
 
@@ -229,17 +271,38 @@ def blocking_alert_is_one_tree_and_its_records_carry_headers(site: Site) -> None
     parent = site.detect(lambda headers: site.post(headers, alert(ATTACKER, severity=1)))
     # One sink gets the outcome and the rule, and the other sink gets the rule.
     backend.expect_tree(parent, tree(sinks=3, agents=1))
-    queue, decision, record, agent = (backend.trace(parent, name)[0] for name in ("queue", "decision", "record", "agent"))
+    queue, decision, record, agent = (
+        backend.trace(parent, name)[0] for name in ("queue", "decision", "record", "agent")
+    )
     root = backend.trace(parent, "detect")[0]
-    times = [root.start, queue.start, queue.end, decision.start, decision.end, record.start, record.end, agent.start, agent.end]
+    times = [
+        root.start,
+        queue.start,
+        queue.end,
+        decision.start,
+        decision.end,
+        record.start,
+        record.end,
+        agent.start,
+        agent.end,
+    ]
     assert_equal(times, sorted(times), "the order of the times")
-    assert_equal((agent.of["cybermesh.agent"], decision.of["cybermesh.outcome"]), ("acme/dev", "event.applied"), "attributes")
+    assert_equal(
+        (agent.of["cybermesh.agent"], decision.of["cybermesh.outcome"]),
+        ("acme/dev", "event.applied"),
+        "attributes",
+    )
     for topic in (EVENTS, POLICY):
         assert_equal(site.kafka_header(topic, ATTACKER), header(record), f"the header on {topic}")
-    sinks = {(span.of["cybermesh.sink"], span.of["cybermesh.record.id"]): header(span) for span in backend.trace(parent, "sink")}
+    sinks = {
+        (span.of["cybermesh.sink"], span.of["cybermesh.record.id"]): header(span)
+        for span in backend.trace(parent, "sink")
+    }
     (to_lake,) = [value for (name, _), value in sinks.items() if name == "lake"]
     assert_equal(site.kafka_header("lake", ATTACKER), to_lake, "the header of the Kafka sink")
-    found, lines = next((found, lines) for found, lines in backend.deliveries if ATTACKER in json.dumps(lines))
+    found, lines = next(
+        (found, lines) for found, lines in backend.deliveries if ATTACKER in json.dumps(lines)
+    )
     first = next(line for line in lines if ATTACKER in json.dumps(line))
     assert_equal(found, sinks["siem", first["record_id"]], "the header of the HTTP sink")
 
@@ -256,14 +319,20 @@ def flood_gets_100_traces_a_second_and_unsampled_events_get_none(site: Site) -> 
     parent = site.detect(lambda headers: site.post(headers, *[alert("203.0.113.11")] * 256))
 
     def events() -> list:
-        return [(line, line["event"]["trace"]["traceparent"]) for line in backend.records(EVENTS) if (line.get("event") or {}).get("trace")]
+        return [
+            (line, line["event"]["trace"]["traceparent"])
+            for line in backend.records(EVENTS)
+            if (line.get("event") or {}).get("trace")
+        ]
 
     def events_with_span(name: str) -> set:
         return {span.of["cybermesh.event.id"] for span in backend.trace(parent, name)}
 
     until("the records", lambda: sum(found == parent for _, found in events()) == 256)
     # The event from the socket has no `event` in its record, but counts too.
-    sampled = {line["id"] for line, found in events() if found not in (None, unsampled)} | {line["id"] for line in backend.records(DLQ)}
+    sampled = {line["id"] for line, found in events() if found not in (None, unsampled)} | {
+        line["id"] for line in backend.records(DLQ)
+    }
     flood, seconds, expected = {line["id"] for line, found in events() if found == parent}, Counter(), set()
     for line in (line for line in backend.records(EVENTS) if line["id"] in sampled):
         seconds[line["time_ms"] // 1000] += 1
@@ -273,9 +342,22 @@ def flood_gets_100_traces_a_second_and_unsampled_events_get_none(site: Site) -> 
     for name in ("record", "sink"):
         until(f"the spans {name}", lambda: len(events_with_span(name)) >= len(expected))
         assert_equal(events_with_span(name), expected, f"events with a span {name}")
-    until("the counters", lambda: metric("cybermesh_traces_limited_total", *admin_ports(site.cluster)) == [256 - len(expected)] * 4)
-    assert_equal(0 < len(until("the gateway's spans", lambda: backend.trace(parent, "gateway"))) <= 200, True, "the gateway's limit")
-    assert_equal((backend.trace(unsampled), site.kafka_header(EVENTS, "203.0.113.10")), ([], None), "the unsampled event")
+    until(
+        "the counters",
+        lambda: (
+            metric("cybermesh_traces_limited_total", *admin_ports(site.cluster)) == [256 - len(expected)] * 4
+        ),
+    )
+    assert_equal(
+        0 < len(until("the gateway's spans", lambda: backend.trace(parent, "gateway"))) <= 200,
+        True,
+        "the gateway's limit",
+    )
+    assert_equal(
+        (backend.trace(unsampled), site.kafka_header(EVENTS, "203.0.113.10")),
+        ([], None),
+        "the unsampled event",
+    )
     return len(expected)
 
 
@@ -287,7 +369,11 @@ def dead_collector_costs_only_spans(site: Site) -> None:
     def all_have_counted() -> bool:
         # The flood may have used up the current second.
         site.post({"traceparent": f"00-{'8' * 32}-{'8' * 16}-01"}, alert("203.0.113.12"))
-        counted = sum(metric(DROPPED, *admin_ports(site.cluster))), *metric(DROPPED, forwarder), site.gateway.logged("spans_dropped")
+        counted = (
+            sum(metric(DROPPED, *admin_ports(site.cluster))),
+            *metric(DROPPED, forwarder),
+            site.gateway.logged("spans_dropped"),
+        )
         return all(counted)
 
     until("the counts of dropped spans", all_have_counted)
@@ -319,10 +405,15 @@ def traces_cost(setup: Setup) -> str:
     ratios, spans = [], 0
     for pair in range(COST_PAIRS):
         with ExitStack() as stack, ThreadPoolExecutor(2) as pool:
-            variables = rotel(setup, stack, "--exporter", "blackhole")[1] | {"OTEL_TRACES_SAMPLER": "always_on"}
+            variables = rotel(setup, stack, "--exporter", "blackhole")[1] | {
+                "OTEL_TRACES_SAMPLER": "always_on"
+            }
             # Each side starts first equally often.
             step = -1 if pair % 2 else 1
-            started = [stack.enter_context(dev(setup.program, "--signatures", "ed25519", **one)) for one in (variables, {})[::step]]
+            started = [
+                stack.enter_context(dev(setup.program, "--signatures", "ed25519", **one))
+                for one in (variables, {})[::step]
+            ]
             traced = started[::step][0]
             for _ in range(COST_ROUNDS):
                 on, off = list(pool.map(cpu_s_of_round, started))[::step]
@@ -342,7 +433,10 @@ def traces_cost(setup: Setup) -> str:
 
 def cpu_s_of_round(cluster: Cluster) -> float:
     def cpu_s() -> float:
-        fields = [Path(f"/proc/{node['pid']}/stat").read_text().rpartition(")")[2].split() for node in cluster.endpoints["nodes"]]
+        fields = [
+            Path(f"/proc/{node['pid']}/stat").read_text().rpartition(")")[2].split()
+            for node in cluster.endpoints["nodes"]
+        ]
         return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
 
     before, keys = cpu_s(), [cluster.home / f"producers/edge-{number}.key" for number in (1, 2)]

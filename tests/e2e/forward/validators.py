@@ -28,7 +28,9 @@ from cybermesh.streams import follow_stream
 from support import TIMEOUT_S, assert_equal, position_of, until
 
 EVENTS = "control.events.v1"
-TOPICS = [f"control.{name}.v1" for name in ("audit", "dlq", "events", "evidence", "policy", "reputation", "agents")]
+TOPICS = [
+    f"control.{name}.v1" for name in ("audit", "dlq", "events", "evidence", "policy", "reputation", "agents")
+]
 PRODUCERS = ("det-1", "det-2", "gateway-1", "gateway-2", "gateway-3")
 SENDERS = 16
 
@@ -39,7 +41,9 @@ class Cluster(clusters.Nodes):
     The scenarios stop nodes and change their files, so `cybermesh dev`, which restarts nodes, cannot run this chain.
     """
 
-    def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack, start: bool = True, init: tuple = ()):
+    def __init__(
+        self, program: str, home: Path, logs: Path, stack: ExitStack, start: bool = True, init: tuple = ()
+    ):
         producers = [word for name in PRODUCERS for word in ("--producer", name)]
         super().__init__(program, home, logs, stack, start, (*producers, *init))
         self.keys = {name: open_key_file(str(home / f"producers/{name}.key")) for name in PRODUCERS[:2]}
@@ -51,7 +55,9 @@ class Cluster(clusters.Nodes):
 
     def cpu_s(self) -> float:
         """Returns the user and system time of all nodes."""
-        fields = [Path(f"/proc/{node.child.pid}/stat").read_text().rpartition(")")[2].split() for node in self.nodes]
+        fields = [
+            Path(f"/proc/{node.child.pid}/stat").read_text().rpartition(")")[2].split() for node in self.nodes
+        ]
         return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
 
     def sign(self, producer: str = "det-1", data=None, **fields) -> tuple[str, bytes]:
@@ -79,7 +85,9 @@ class Cluster(clusters.Nodes):
         due = {event_id: begun + index / rate for index, (event_id, _) in enumerate(events)}
 
         def post_share(first: int) -> None:
-            with closing(HTTPConnection(self.addresses[first % len(self.nodes)], timeout=TIMEOUT_S)) as connection:
+            with closing(
+                HTTPConnection(self.addresses[first % len(self.nodes)], timeout=TIMEOUT_S)
+            ) as connection:
                 for event_id, signed in events[first::SENDERS]:
                     time.sleep(max(0, due[event_id] - time.monotonic()))
                     until("a node admits the event", lambda: _post(connection, signed))
@@ -99,20 +107,28 @@ class Cluster(clusters.Nodes):
     def applied(self, event_ids) -> int:
         self._follow()
         until("the outcomes of the events", lambda: all(one in self.outcomes for one in event_ids))
-        assert_equal({self.outcomes[one]["outcome"]["code"] for one in event_ids}, {"event.applied"}, "outcomes")
+        assert_equal(
+            {self.outcomes[one]["outcome"]["code"] for one in event_ids}, {"event.applied"}, "outcomes"
+        )
         return max(self.outcomes[one]["height"] for one in event_ids)
 
     def records(self, height: int, topic: str | None = None) -> dict:
         """Returns the records up to a height by id, in order. The decisions tell how many records each height has."""
         self._follow()
         until(f"decision {height}", lambda: len(self.decisions) >= height)
-        ids = [f"{one.height}-{index}" for one in self.decisions[:height] for index in range(one.outbox.count)]
+        ids = [
+            f"{one.height}-{index}" for one in self.decisions[:height] for index in range(one.outbox.count)
+        ]
         until("the records in the node's streams", lambda: all(one in self.decided for one in ids))
         return {one: self.decided[one] for one in ids if topic in (None, self.decided[one]["topic"])}
 
     def record_of(self, event_id: str) -> str:
         """Returns the id of an applied event's record."""
-        return next(key for key, one in self.records(self.applied([event_id]), EVENTS).items() if one["id"] == event_id)
+        return next(
+            key
+            for key, one in self.records(self.applied([event_id]), EVENTS).items()
+            if one["id"] == event_id
+        )
 
     def first_record(self, topic: str) -> dict | None:
         self._follow()
@@ -121,7 +137,9 @@ class Cluster(clusters.Nodes):
     def epochs(self) -> KnownEpochs:
         """Returns the validator sets, as the kit verifies them from the genesis hash."""
         changes = self.get("/v1/epoch-changes", from_epoch=0)["epoch_changes"]
-        return KnownEpochs(open_genesis(*self.trust).committee, [from_base64(EpochChange, one) for one in changes], None)
+        return KnownEpochs(
+            open_genesis(*self.trust).committee, [from_base64(EpochChange, one) for one in changes], None
+        )
 
     def proven_decision(self, height: int) -> Decision:
         """Returns a decision, as the kit verifies it from the genesis hash."""
@@ -149,10 +167,14 @@ class Cluster(clusters.Nodes):
 
         def read_decisions() -> None:
             for message in follow_stream(nodes, "/v1/decisions/stream", last="0-4294967295"):
-                self.decisions.append(decode_canonical(Decision, b64decode(message.data["proof"]["decision"])))
+                self.decisions.append(
+                    decode_canonical(Decision, b64decode(message.data["proof"]["decision"]))
+                )
 
         def read_records(topic: str) -> None:
-            for message in follow_stream(nodes, f"/v1/records/stream?proof=false&topic={topic}", last="0-4294967295"):
+            for message in follow_stream(
+                nodes, f"/v1/records/stream?proof=false&topic={topic}", last="0-4294967295"
+            ):
                 assert_equal(position_of(message.id)[0], message.data["height"], "the height in an id")
                 self.decided[message.id] = message.data
                 if topic == EVENTS:

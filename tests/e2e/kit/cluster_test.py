@@ -24,7 +24,12 @@ class Cluster(clusters.Cluster):
 
     def report(self, address: str):
         producer = Home(str(self.home)).producer()
-        finding = {"type": "Anomaly.Detected.v1", "severity_id": 4, "confidence_bp": 9000, "labels": {"service": "ssh"}}
+        finding = {
+            "type": "Anomaly.Detected.v1",
+            "severity_id": 4,
+            "confidence_bp": 9000,
+            "labels": {"service": "ssh"},
+        }
         producer.send({**finding, "entity_kind": "ip", "entity_value": address, "title": "Port scan"})
         assert_equal(producer.flush(), 0)
         return producer
@@ -80,11 +85,15 @@ def an_endless_answer_gives_way_to_the_next_node(cluster: Cluster) -> None:
 def a_label_of_the_detector_fires_a_policy_whose_rule_is_proven(cluster: Cluster) -> None:
     file, address = cluster.home / "scans.yaml", "198.51.100.77"
     rule = {"name": "ssh", "condition": 'event.labels.service == "ssh"', "action": "block", "for": "1h"}
-    file.write_text(json.dumps({"policy": {"name": "scans", "version": "1.0.0", "tenant": "acme", "rules": [rule]}}))
+    file.write_text(
+        json.dumps({"policy": {"name": "scans", "version": "1.0.0", "tenant": "acme", "rules": [rule]}})
+    )
     keys = [f"--key={cluster.home}/administrators/admin-{number}.key" for number in (1, 2)]
     cluster.cli("policy", "add", file, *keys, cwd=cluster.home)
     cluster.report(address)
-    until("the policy's rule", lambda: any(address.encode() in key for key in cluster.keys("control.policy.v1")))
+    until(
+        "the policy's rule", lambda: any(address.encode() in key for key in cluster.keys("control.policy.v1"))
+    )
 
 
 def main() -> int:

@@ -47,7 +47,18 @@ class Cluster(clusters.Cluster):
         self.settings = {"bootstrap.servers": self.endpoints["brokers"][0], "log_level": 0}
         (home / "passphrase").write_text("four words that three programs know\n")
         self.passphrase = "--passphrase-file", home / "passphrase"
-        self.cli("keys", "create", home / "soc.key", "--role", "reader", "--periods", 2, "--days", 2, *self.passphrase)
+        self.cli(
+            "keys",
+            "create",
+            home / "soc.key",
+            "--role",
+            "reader",
+            "--periods",
+            2,
+            "--days",
+            2,
+            *self.passphrase,
+        )
         self.cli("keys", "create", home / "other.key", "--role", "reader", "--periods", 1, *self.passphrase)
         self.govern("reader", "set", "soc", home / "soc.key.pub")
         self.govern("auth", "register", "kit", "--role", "producer", "--out", home / "kit")
@@ -55,7 +66,10 @@ class Cluster(clusters.Cluster):
         self.languages = ["rust", "python"]
         # A Go that is too old for the kit lists no module.
         if shutil.which("go") and run(["go", "list", "-m"], (0, 1), cwd=ROOT / "deploy/kits/go"):
-            run(["go", "build", "-buildvcs=false", "-o", self.peer, "./testdata/peer"], cwd=ROOT / "deploy/kits/go")
+            run(
+                ["go", "build", "-buildvcs=false", "-o", self.peer, "./testdata/peer"],
+                cwd=ROOT / "deploy/kits/go",
+            )
             self.languages.append("go")
         else:
             print("NOT RUN: the directions from and to Go")
@@ -83,7 +97,19 @@ class Cluster(clusters.Cluster):
         common = "--key", self.key, "--out", out, "--encrypt-for", reader
         command = {
             "rust": [self.program, "event", "sign", draft, *common],
-            "python": [sys.executable, "-m", "cybermesh", "sign-event", "--event", draft, *common, "--node", node, "--genesis", genesis],
+            "python": [
+                sys.executable,
+                "-m",
+                "cybermesh",
+                "sign-event",
+                "--event",
+                draft,
+                *common,
+                "--node",
+                node,
+                "--genesis",
+                genesis,
+            ],
             "go": [self.peer, "encrypt", self.key, reader, genesis, node, seq, MARKER, out],
         }
         run(command[language], env=self.env | {"CYBERMESH_TOKEN": self.token})
@@ -97,7 +123,17 @@ class Cluster(clusters.Cluster):
         event = Bundle.decode(file.read_bytes()).events[0].event
         if language == "python":
             return result_of(lambda: self.reader_keys(reader).decrypt(encode(EVENT, event)).decode())
-        why = self.program, "--output", "json", "event", "why", event.id.hex(), "--reader-key", key, *self.passphrase
+        why = (
+            self.program,
+            "--output",
+            "json",
+            "event",
+            "why",
+            event.id.hex(),
+            "--reader-key",
+            key,
+            *self.passphrase,
+        )
         output = run(["sh", "-c", '"$@" 2>&1; echo "exit $?"', "sh", *why], env=self.env)
         if output.endswith("exit 6\n") and "payload.unreadable" in output:
             return "payload.unreadable"
@@ -189,20 +225,39 @@ def producer_stores_and_sends_only_ciphertexts(cluster: Cluster) -> None:
     file, keys = cluster.home / "kit.seqs", open_key_file(cluster.key)
 
     def producer_for(name: str) -> SignedProducer:
-        return SignedProducer(cluster.settings, "ai.anomalies.v1", keys, Seqs(str(file)), lambda *_: 0, 2000, cluster.reader(name))
+        return SignedProducer(
+            cluster.settings,
+            "ai.anomalies.v1",
+            keys,
+            Seqs(str(file)),
+            lambda *_: 0,
+            2000,
+            cluster.reader(name),
+        )
 
     assert_equal(result_of(lambda: producer_for("nobody").send(FINDING)), "reader.no_key")
     producer = producer_for("soc")
     assert_equal(result_of(lambda: producer.send(FINDING | {"payload_text": "x" * 1000})), "event.too_large")
     # A failed write leaves its events gathered, and the next write must not encrypt them twice.
-    with patch("cybermesh.kafka.threading.Timer"), patch("cybermesh.kafka.GATHER_S", 3600), patch.object(producer, "kafka") as busy:
+    with (
+        patch("cybermesh.kafka.threading.Timer"),
+        patch("cybermesh.kafka.GATHER_S", 3600),
+        patch.object(producer, "kafka") as busy,
+    ):
         busy.__len__.return_value = 1
         futures = [producer.send(FINDING | {"payload_text": f"{MARKER} {number}"}) for number in range(3)]
-        with patch.object(producer.seqs, "keep", side_effect=sqlite3.OperationalError), suppress(sqlite3.Error):
+        with (
+            patch.object(producer.seqs, "keep", side_effect=sqlite3.OperationalError),
+            suppress(sqlite3.Error),
+        ):
             producer.flush()
         assert_equal([future.done() for future in futures], [False] * 3, "stored despite the failure")
     assert_equal(producer.flush(), 0)
-    ids, events, reads = [future.result() for future in futures], {}, follow(cluster.settings, *cluster.trust, ["control.events.v1"])
+    ids, events, reads = (
+        [future.result() for future in futures],
+        {},
+        follow(cluster.settings, *cluster.trust, ["control.events.v1"]),
+    )
 
     def are_decided() -> bool:
         encoded = [read.leaf.event for read in next(reads) if read.status == NEXT and read.leaf.event]
@@ -213,13 +268,23 @@ def producer_stores_and_sends_only_ciphertexts(cluster: Cluster) -> None:
     reads.close()
     assert_equal([decode_event(events[one]).seq for one in ids], [1, 2, 3], "the numbers")
     opener = cluster.reader_keys()
-    assert_equal([opener.decrypt(events[one]).decode() for one in ids], [f"{MARKER} {number}" for number in range(3)])
+    assert_equal(
+        [opener.decrypt(events[one]).decode() for one in ids], [f"{MARKER} {number}" for number in range(3)]
+    )
     stored = b"".join(path.read_bytes() for path in cluster.home.glob("kit.seqs*"))
-    assert_equal((b"198.51.100.7" in stored, MARKER.encode() in stored), (True, False), "subject and payload in the file")
+    assert_equal(
+        (b"198.51.100.7" in stored, MARKER.encode() in stored),
+        (True, False),
+        "subject and payload in the file",
+    )
 
 
 def the_time_of_the_event_selects_the_key(cluster: Cluster) -> None:
-    reader, now_ms, (first, second) = cluster.reader(), int(time.time() * 1000), recipients_in(cluster.home / "soc.key.pub")
+    reader, now_ms, (first, second) = (
+        cluster.reader(),
+        int(time.time() * 1000),
+        recipients_in(cluster.home / "soc.key.pub"),
+    )
     second_ms = json.loads((cluster.home / "soc.key.pub").read_text())["periods"][1]["from_ms"]
     times = now_ms, second_ms - 1, second_ms, 1, now_ms + 10 * DAY_MS
     # The second period begins in one to two days, and no time selects a period that is more than a day away.
@@ -250,13 +315,18 @@ def slow_node_is_not_asked_next(cluster: Cluster) -> None:
 def copy_of_another_stream_moves_no_number(cluster: Cluster) -> None:
     keys = open_key_file(cluster.key)
     kid = keys.key_list.kid()
-    bundles = [sign_bundle([event_from_fields(FINDING | place, kid)], keys) for place in ({"seq": 7}, {"stream": 1, "seq": 2**62})]
+    bundles = [
+        sign_bundle([event_from_fields(FINDING | place, kid)], keys)
+        for place in ({"seq": 7}, {"stream": 1, "seq": 2**62})
+    ]
     assert_equal(SignedProducer._highest_own(SimpleNamespace(keys=keys, kid=kid), bundles, 0, 0), 7)
 
 
 def unknown_demand_requires_all_signatures(cluster: Cluster) -> None:
     keys = open_key_file(cluster.key)
-    seal = Bundle.decode(sign_bundle([event_from_fields(FINDING | {"seq": 1}, keys.key_list.kid())], keys)).seal
+    seal = Bundle.decode(
+        sign_bundle([event_from_fields(FINDING | {"seq": 1}, keys.key_list.kid())], keys)
+    ).seal
     seal.signatures = seal.signatures[:1]
     results = [result_of(lambda: seal.verify(keys.key_list, demand)) for demand in (2, 1, None, "whole")]
     assert_equal(results, [None] + ["authn.deny.half_missing"] * 3)
@@ -264,14 +334,25 @@ def unknown_demand_requires_all_signatures(cluster: Cluster) -> None:
 
 def forged_row_is_refused_and_the_next_node_serves(cluster: Cluster) -> None:
     cluster.govern("reader", "set", "thief", cluster.home / "other.key.pub")
-    true, false = (json.loads((cluster.home / f"{name}.key.pub").read_text())["periods"][0]["key"] for name in ("soc", "other"))
+    true, false = (
+        json.loads((cluster.home / f"{name}.key.pub").read_text())["periods"][0]["key"]
+        for name in ("soc", "other")
+    )
 
     def replaced_key(proof: dict) -> dict:
-        return proof | {"rows": [b64encode(b64decode(proof["rows"][0]).replace(bytes.fromhex(true), bytes.fromhex(false))).decode()]}
+        return proof | {
+            "rows": [
+                b64encode(
+                    b64decode(proof["rows"][0]).replace(bytes.fromhex(true), bytes.fromhex(false))
+                ).decode()
+            ]
+        }
 
     def forged_certificate(proof: dict) -> dict:
         signed = b64decode(proof["decision"]["certificate"])
-        proof["decision"]["certificate"] = b64encode(signed[:-40] + bytes([signed[-40] ^ 1]) + signed[-39:]).decode()
+        proof["decision"]["certificate"] = b64encode(
+            signed[:-40] + bytes([signed[-40] ^ 1]) + signed[-39:]
+        ).decode()
         return proof
 
     first = recipients_in(cluster.home / "soc.key.pub")[0]
@@ -281,7 +362,9 @@ def forged_row_is_refused_and_the_next_node_serves(cluster: Cluster) -> None:
         with lying_node(cluster, forge) as node:
             assert_equal(recipient(cluster.reader(nodes=[node])), "reader.no_key", forge.__name__)
             assert_equal(recipient(cluster.reader(nodes=[node, *cluster.urls])), first, forge.__name__)
-    assert_equal(recipient(Reader("soc", "acme", bytes(32), cluster.urls)), "reader.no_key", "another genesis hash")
+    assert_equal(
+        recipient(Reader("soc", "acme", bytes(32), cluster.urls)), "reader.no_key", "another genesis hash"
+    )
 
 
 def stale_row_is_refused_and_a_replaced_key_never_returns(cluster: Cluster) -> None:
@@ -301,7 +384,9 @@ def stale_row_is_refused_and_a_replaced_key_never_returns(cluster: Cluster) -> N
         served.append(served[1])
         with after(served[1], 61):
             assert_equal(recipient(reader), "reader.no_key", "with a proof of 61 s")
-            assert_equal(recipient(cluster.reader(nodes=[node])), "reader.no_key", "a new reader, with a proof of 61 s")
+            assert_equal(
+                recipient(cluster.reader(nodes=[node])), "reader.no_key", "a new reader, with a proof of 61 s"
+            )
     cluster.govern("reader", "remove", "soc")
     assert_equal(recipient(cluster.reader()), "reader.no_key", "a removed reader")
 

@@ -83,7 +83,9 @@ def main() -> int:
 
 
 def _producer(settings: dict, file: Path, highest: int = 0, **options) -> SignedProducer:
-    return SignedProducer(settings, TOPICS[0][0], KEYS, Seqs(str(file)), lambda _kid, _stream: highest, **options)
+    return SignedProducer(
+        settings, TOPICS[0][0], KEYS, Seqs(str(file)), lambda _kid, _stream: highest, **options
+    )
 
 
 def _received(settings: dict) -> list:
@@ -128,7 +130,10 @@ def numbers_are_spent_once(settings: dict, folder: Path) -> None:
     bundles = _received(settings)
     _assert_gapless(bundles)
     assert_equal(len({events[0].event.stream for events in bundles}) > 1, True)
-    assert_equal(sorted(signed.event.id for events in bundles for signed in events), sorted(one.result(0) for one in futures))
+    assert_equal(
+        sorted(signed.event.id for events in bundles for signed in events),
+        sorted(one.result(0) for one in futures),
+    )
 
 
 def lost_seq_file_resumes_above_used_numbers(settings: dict, folder: Path) -> None:
@@ -157,7 +162,10 @@ def replayed_bundle_hides_no_undecided_number(_settings: dict, folder: Path) -> 
             first.send(finding).result(TIMEOUT_S)
     _, streams, (one, two, three, four) = zip(*(call.args[0] for call in produce.call_args_list))
     forged, junk = four.replace(Bundle.decode(four).events[0].nonce, bytes(16)), [b"junk"] * 2500
-    _publish(settings, [((first.topic, streams[0]), value) for value in (one, two, *junk, three, *junk, forged, two)])
+    _publish(
+        settings,
+        [((first.topic, streams[0]), value) for value in (one, two, *junk, three, *junk, forged, two)],
+    )
     second = _producer(settings, folder / "new", highest=1)
     with patch.object(second, "_produce") as produce:
         second.send(finding).result(TIMEOUT_S)
@@ -204,7 +212,9 @@ def busy_producer_gathers_until_a_critical_event_a_limit_or_its_timer(_settings:
     with _gathering(folder / "gathering") as (send, producer, settings):
         first = send()
         assert_equal(first.done(), False, "a busy producer gathers")
-        assert_equal([send(severity_id=5).done(), first.done()], [True, True], "a critical event closes its bundle")
+        assert_equal(
+            [send(severity_id=5).done(), first.done()], [True, True], "a critical event closes its bundle"
+        )
         assert_equal(all(future.done() for future in [send() for _ in range(256)]), True, "a full bundle")
         large = [send(payload_text="x" * 50_000) for _ in range(3)]
         assert_equal([future.done() for future in large], [True, True, False], "a bundle fits 128 KiB")
@@ -225,7 +235,12 @@ def doubtful_events_do_not_endanger_their_neighbours(_settings: dict, folder: Pa
             except Refusal as refusal:
                 codes.append(refusal.code)
         assert_equal(codes, ["event.field", "event.too_large", "event.content_hash"])
-        for fields in ({}, {"type": "Malware.Found.v1"}, {"tenant": "globex"}, *[{"type": "Agent.Enrol.v1"}] * 2):
+        for fields in (
+            {},
+            {"type": "Malware.Found.v1"},
+            {"tenant": "globex"},
+            *[{"type": "Agent.Enrol.v1"}] * 2,
+        ):
             send(**fields)
         assert_equal(_sizes(producer, settings), [1, 2, 1, 1, 1, 1])
 
@@ -267,7 +282,9 @@ def twenty_kills_lose_and_duplicate_nothing(_settings: dict, folder: Path) -> No
     run([*command, last, 0], cwd=Path(__file__).parent)
     bundles = _received({"bootstrap.servers": broker, "log_level": 0})
     _assert_gapless(bundles)
-    assert_equal(sorted(int(signed.event.title) for events in bundles for signed in events), list(range(1, last + 1)))
+    assert_equal(
+        sorted(int(signed.event.title) for events in bundles for signed in events), list(range(1, last + 1))
+    )
     assert_equal(Seqs(str(folder / "killed")).unsent(KEYS.key_list.kid(), TOPICS[0][0]), [], "stored bundles")
     inner.flush()
 
@@ -295,7 +312,17 @@ def only_proven_records_are_applied(settings: dict, _folder: Path) -> None:
     events = [value for partition_id, value in kept if partition_id == EVENTS]
     altered = events[3][:-1] + bytes([events[3][-1] ^ 1])
     unproven = events[3].replace((4).to_bytes(32, "big"), (9).to_bytes(32, "big"))
-    forgeries = [events[0], events[1], events[1], altered, unproven, b"made up", events[2], events[4], events[3]]
+    forgeries = [
+        events[0],
+        events[1],
+        events[1],
+        altered,
+        unproven,
+        b"made up",
+        events[2],
+        events[4],
+        events[3],
+    ]
     _publish(settings, [(EVENTS, value) for value in forgeries])
     # Forged commits records of an unknown epoch overflow the buffer, as do the valid records behind them.
     commits = next(value for partition_id, value in kept if partition_id == COMMITS)
@@ -327,7 +354,9 @@ def expired_beginning_is_reported_as_a_gap(_settings: dict, _folder: Path) -> No
 def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> None:
     """The consumer detects gaps that no later sequence number reveals."""
     genesis, chain, kept = _four_heights()
-    commits, rules = ([value for partition_id, value in kept if partition_id == one] for one in (COMMITS, POLICY))
+    commits, rules = (
+        [value for partition_id, value in kept if partition_id == one] for one in (COMMITS, POLICY)
+    )
     gaps = []
     for expired in (commits[:-1], commits, rules, rules[-1:], []):
         inner, broker = _mock_broker()
@@ -382,7 +411,9 @@ def records_just_before_their_commits_record_are_applied(_settings: dict, _folde
             return super().poll()
 
     records = Premature(open_genesis(genesis, chain), [POLICY[0]])
-    clock = SimpleNamespace(monotonic=lambda: time.monotonic() if records.rounds >= 3 else 0, sleep=time.sleep)
+    clock = SimpleNamespace(
+        monotonic=lambda: time.monotonic() if records.rounds >= 3 else 0, sleep=time.sleep
+    )
     with patch("cybermesh.kafka.time", clock):
         found = next(follow_records(settings, records))
     assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])

@@ -66,7 +66,9 @@ def pip_installs_the_kit_and_leaves_its_folder_unchanged(reader: Reader) -> None
     offline = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(Path(sys.prefix) / "wheels")}
     run(["sh", "-ec", printed("Install", "sh")], cwd=ROOT, env=reader.env | offline)
     assert_equal(sorted(KIT.rglob("*")), before, "the kit's files")
-    location = run(["python", "-c", "import cybermesh; print(cybermesh.__file__)"], cwd=reader.folder, env=reader.env)
+    location = run(
+        ["python", "-c", "import cybermesh; print(cybermesh.__file__)"], cwd=reader.folder, env=reader.env
+    )
     assert_in(str(reader.venv), location, "the imported package")
 
 
@@ -75,10 +77,20 @@ def examples_are_short_and_pass_strict_type_checks(reader: Reader) -> None:
         lines = len((reader.folder / name).read_text(encoding="utf-8").splitlines())
         assert_equal(lines <= EXAMPLE_LINES_MAX, True, f"{name} with {lines} lines is short enough")
     # `--strict` alone accepts the values of an untyped interface.
-    mypy = [sys.executable, "-m", "mypy", "--strict", "--disallow-any-expr", "--python-executable", reader.venv / "bin/python"]
+    mypy = [
+        sys.executable,
+        "-m",
+        "mypy",
+        "--strict",
+        "--disallow-any-expr",
+        "--python-executable",
+        reader.venv / "bin/python",
+    ]
     # The example of encryption continues the others.
     context = printed("Follow records", "python")
-    (reader.folder / "encrypt.py").write_text(context + printed("Encrypt payloads", "python"), encoding="utf-8")
+    (reader.folder / "encrypt.py").write_text(
+        context + printed("Encrypt payloads", "python"), encoding="utf-8"
+    )
     run([*mypy, *EXAMPLES, "encrypt.py"], cwd=reader.folder, env=reader.env)
 
 
@@ -86,7 +98,9 @@ def each_run_sends_an_event_with_the_next_number(reader: Reader) -> None:
     for seq in (1, 2):
         reader.run("Send an event")
         assert_equal(int(reader.sent()["seq"]), seq, "the sequence number")
-    assert_equal((reader.cluster.home / "producers/detector.key.seqs").exists(), True, "the counter is on disk")
+    assert_equal(
+        (reader.cluster.home / "producers/detector.key.seqs").exists(), True, "the counter is on disk"
+    )
     until("the finding", lambda: reader.cluster.get(f"/v1/state/ip/{ADDRESS}", tenant="acme").get("score"))
 
 

@@ -43,7 +43,9 @@ def _parser() -> argparse.ArgumentParser:
         "--genesis", required=True, type=_hash, metavar="HASH", help="the genesis hash you trust, in hex"
     )
     one.add_argument(
-        "--memory", metavar="FILE", help="file of the known epoch ends; created on first use and kept up to date"
+        "--memory",
+        metavar="FILE",
+        help="file of the known epoch ends; created on first use and kept up to date",
     )
     one.add_argument(
         "--producer", metavar="PUB.json", help="public keys of the producer, to verify its signatures too"
@@ -57,11 +59,17 @@ def _parser() -> argparse.ArgumentParser:
     one.add_argument("--passphrase-file", metavar="F", help="file with the passphrase of an encrypted key")
     one.add_argument("--event", required=True, metavar="JSON", help="file with the event as JSON")
     one.add_argument("--out", required=True, metavar="FILE", help="output file for the signed event")
-    one.add_argument("--encrypt-for", metavar="READER", help="encrypt the payload; needs --node and --genesis")
-    one.add_argument("--node", action="append", default=[], metavar="URL", help="a node, asked with $CYBERMESH_TOKEN")
+    one.add_argument(
+        "--encrypt-for", metavar="READER", help="encrypt the payload; needs --node and --genesis"
+    )
+    one.add_argument(
+        "--node", action="append", default=[], metavar="URL", help="a node, asked with $CYBERMESH_TOKEN"
+    )
     one.add_argument("--genesis", type=_hash, metavar="HASH", help="the genesis hash you trust")
     one.set_defaults(run=_sign_event, refuse_usage=one.error)
-    one = commands.add_parser("verify-event", help="check a bundle or a signed event against its producer's keys")
+    one = commands.add_parser(
+        "verify-event", help="check a bundle or a signed event against its producer's keys"
+    )
     one.add_argument("file", metavar="FILE")
     one.add_argument("--key", required=True, metavar="PUB.json", help="public keys of the producer")
     one.set_defaults(run=_verify_event)
@@ -91,9 +99,7 @@ def _describe(verified: VerifiedReceipt) -> str:
     status = verified.assurance() + (f" of epoch {verified.certified_epoch}" if verified.retired else "")
     item = f"event {verified.item.hex()}" if verified.item else verified.kind
     what = f"{item} ended as {verified.outcome}"
-    where = (
-        f"at height {verified.height}, position {verified.index}, time_us {verified.time_us}, epoch {verified.epoch}"
-    )
+    where = f"at height {verified.height}, position {verified.index}, time_us {verified.time_us}, epoch {verified.epoch}"
     by = f"certified at height {verified.certified_height} of epoch {verified.certified_epoch}"
     payload = "; the payload is left out" if verified.payload_left_out else ""
     return f"{status}: {what} {where}; {by}; producer: {verified.producer}{payload}"
@@ -107,7 +113,9 @@ def _sign_event(options) -> int:
         if not (options.node and options.genesis):
             options.refuse_usage("--encrypt-for needs --node and --genesis")
         token = os.environ.get("CYBERMESH_TOKEN")
-        Reader(options.encrypt_for, event.tenant, options.genesis, options.node, token=token).cipher_for(event)(event)
+        Reader(options.encrypt_for, event.tenant, options.genesis, options.node, token=token).cipher_for(
+            event
+        )(event)
     data = sign_bundle([event], keys)
     signed_id = Bundle.decode(data).id()
     with open(options.out, "wb") as file:

@@ -50,7 +50,9 @@ def encode_value(proof) -> bytes:
 def decode_value(kind, value: bytes):
     """Returns the proof in the value of a Kafka record, unless a readable field differs from it."""
     message = NEW_EPOCH if kind is EpochChange else COMMIT
-    fields = decode_strict(message, value, kind.BYTES_MAX + FIELDS_BYTES_MAX, "wire.too_large", "wire.malformed")
+    fields = decode_strict(
+        message, value, kind.BYTES_MAX + FIELDS_BYTES_MAX, "wire.too_large", "wire.malformed"
+    )
     proof = decode_canonical(kind, fields.proof)
     ensure(encode_value(proof) == value, "record.field", "a readable field differs from the proof")
     return proof

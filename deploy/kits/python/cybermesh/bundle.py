@@ -27,7 +27,9 @@ class Bundle:
         bundle = decode_wrapper(BUNDLE, data, BUNDLE_BYTES_MAX)
         count, events = len(bundle.events), []
         ensure(1 <= count <= BUNDLE_EVENTS_MAX, "event.bundle", f"a bundle of {count} events")
-        ensure(len(bundle.nonces) == count * NONCE_BYTES, "event.bundle", "not 16 bytes of nonce for each event")
+        ensure(
+            len(bundle.nonces) == count * NONCE_BYTES, "event.bundle", "not 16 bytes of nonce for each event"
+        )
         for index, event_bytes in enumerate(bundle.events):
             try:
                 events.append(decode_event(event_bytes))
@@ -41,7 +43,11 @@ class Bundle:
 
     def id(self) -> bytes:
         """Returns the identity of the bundle as an item. A bundle of one has the id of its event."""
-        return self.events[0].event.id if len(self.events) == 1 else hashes.tagged(hashes.BUNDLE_ID, self.seal.root)
+        return (
+            self.events[0].event.id
+            if len(self.events) == 1
+            else hashes.tagged(hashes.BUNDLE_ID, self.seal.root)
+        )
 
 
 def sign_bundle(events: list, keys) -> bytes:
@@ -50,7 +56,9 @@ def sign_bundle(events: list, keys) -> bytes:
     encoded = [encode(EVENT, event) for event in events]
     message = hashes.pae(hashes.BUNDLE, statement(len(events), _root(encoded, nonces)))
     kid = keys.key_list.kid()
-    signatures = [SIGNATURE.new(kid=kid, alg=algorithm, sig=signature) for algorithm, signature in keys.sign(message)]
+    signatures = [
+        SIGNATURE.new(kid=kid, alg=algorithm, sig=signature) for algorithm, signature in keys.sign(message)
+    ]
     return encode(BUNDLE, BUNDLE.new(events=encoded, signatures=signatures, nonces=b"".join(nonces)))
 
 
@@ -61,7 +69,13 @@ def _root(events: list[bytes], nonces) -> bytes:
 def _check_sequence(previous, event) -> None:
     origin = event.network, event.tenant, event.producer, event.stream
     same = origin == (previous.network, previous.tenant, previous.producer, previous.stream)
-    ensure(same, "event.bundle", "the network, tenant, producer or stream differs from that of the previous event")
-    ensure(event.seq == previous.seq + 1, "event.bundle", "the sequence number does not follow the previous one")
+    ensure(
+        same,
+        "event.bundle",
+        "the network, tenant, producer or stream differs from that of the previous event",
+    )
+    ensure(
+        event.seq == previous.seq + 1, "event.bundle", "the sequence number does not follow the previous one"
+    )
     shareable = previous.type not in UNNUMBERED and event.type not in UNNUMBERED
     ensure(shareable, "event.bundle", "the event of an agent or a source needs a bundle of its own")

@@ -38,7 +38,14 @@ class Committee:
         self._check_epoch(last.epoch)
         ensure(last.height > self.root_height, "epoch_change.decision", "an epoch that ends before it begins")
         self.check_decision(epoch_change.certificate, last)
-        return Committee(self.chain, self.epoch + 1, self.scheme, epoch_change.next, last.height, last.next_protocol_version)
+        return Committee(
+            self.chain,
+            self.epoch + 1,
+            self.scheme,
+            epoch_change.next,
+            last.height,
+            last.next_protocol_version,
+        )
 
     def check_decision(self, certificate: DecisionCertificate, decision: Decision) -> None:
         """Verifies that a certificate certifies a decision, whose chain the caller has compared."""
@@ -47,7 +54,11 @@ class Committee:
         ensure(same, "certificate.decision", "the certificate is of another decision")
         named = decision.validator_set_hash == self.validators.hash()
         ensure(named, "decision.validator_set", "the decision names another validator set")
-        ensure(decision.protocol_version == self.protocol, "decision.protocol", "the decision names another protocol version")
+        ensure(
+            decision.protocol_version == self.protocol,
+            "decision.protocol",
+            "the decision names another protocol version",
+        )
         self.check_certificate(certificate)
 
     def check_certificate(self, certificate: DecisionCertificate) -> None:
@@ -55,7 +66,11 @@ class Committee:
         self._check_epoch(certificate.epoch)
         signers = [self.validator(index) for index in certificate.attestations.signers]
         expected = quorum(len(self.validators.content))
-        ensure(len(signers) == expected, "certificate.quorum", f"{len(signers)} signers, the quorum is {expected}")
+        ensure(
+            len(signers) == expected,
+            "certificate.quorum",
+            f"{len(signers)} signers, the quorum is {expected}",
+        )
 
         signatures, length = certificate.attestations.signatures, SCHEME_BYTES[self.scheme]
         for signature in signatures:

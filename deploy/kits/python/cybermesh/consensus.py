@@ -5,7 +5,14 @@ This module checks their structure. `certificates` verifies their signatures.
 
 from . import cbor, hashes
 from .keys import SCHEME_BYTES
-from .limits import DECISION_BYTES_MAX, EPOCH_CHANGE_BYTES_MAX, KIB, NAME_BYTES_MAX, QC_BYTES_MAX, VALIDATORS_MAX
+from .limits import (
+    DECISION_BYTES_MAX,
+    EPOCH_CHANGE_BYTES_MAX,
+    KIB,
+    NAME_BYTES_MAX,
+    QC_BYTES_MAX,
+    VALIDATORS_MAX,
+)
 from .refusal import ensure
 from .schema import HASH, NUMBER, U16, U32, Bits, Blob, Fixed, ListOf, Newtype, Record, Text, Versioned
 
@@ -90,7 +97,10 @@ class Decision(Versioned):
 
     def ends_epoch(self) -> bool:
         """Returns whether the decision names another validator set or protocol version, and thus ends its epoch."""
-        return (self.validator_set_hash, self.protocol_version) != (self.next_validator_set_hash, self.next_protocol_version)
+        return (self.validator_set_hash, self.protocol_version) != (
+            self.next_validator_set_hash,
+            self.next_protocol_version,
+        )
 
     def hash(self) -> bytes:
         """Returns the hash that validators attest and that the history log contains."""
@@ -101,14 +111,22 @@ class DecisionCertificate(Record):
     """Proof that a block is decided, and that q validators computed the same result."""
 
     NAME, BYTES_MAX = "decision certificate", QC_BYTES_MAX
-    FIELDS = {"epoch": NUMBER, "view": NUMBER, "height": NUMBER, "decision": HASH, "attestations": QuorumSignatures}
+    FIELDS = {
+        "epoch": NUMBER,
+        "view": NUMBER,
+        "height": NUMBER,
+        "decision": HASH,
+        "attestations": QuorumSignatures,
+    }
 
     def check_shape(self) -> None:
         self.attestations.check_shape()
 
     def signing_bytes(self, chain: bytes) -> bytes:
         """Returns the bytes that each signer signed."""
-        return hashes.pae(hashes.ATTESTATION, cbor.encode([chain, self.epoch, self.view, self.height, self.decision]))
+        return hashes.pae(
+            hashes.ATTESTATION, cbor.encode([chain, self.epoch, self.view, self.height, self.decision])
+        )
 
 
 class EpochChange(Record):

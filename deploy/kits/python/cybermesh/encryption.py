@@ -29,13 +29,21 @@ KEY_FILE = re.compile(
 def encrypt(reader: str, key: bytes, plaintext: bytes, event) -> None:
     """Sets the payload of an event that has its number to a ciphertext for the reader's public key."""
     try:
-        halves = mlkem.MLKEM768PublicKey.from_public_bytes(key[:-32]), x25519.X25519PublicKey.from_public_bytes(key[-32:])
+        halves = (
+            mlkem.MLKEM768PublicKey.from_public_bytes(key[:-32]),
+            x25519.X25519PublicKey.from_public_bytes(key[-32:]),
+        )
         sealed = SUITE.encrypt(plaintext, hpke.MLKEM768X25519PublicKey(*halves), _info(event))
     except ValueError:
         raise Refusal("reader.no_key", f"the reader {reader} has an invalid key; register new keys") from None
     encapsulation, event.payload = sealed[:ENCAPSULATION_BYTES], sealed[ENCAPSULATION_BYTES:]
-    event.content_type, event.content_sha256 = event.content_type or "application/octet-stream", sha256(event.payload)
-    event.encryption = ENCRYPTION.new(scheme=1, recipient=sha256(key), encapsulation=encapsulation, reader=reader)
+    event.content_type, event.content_sha256 = (
+        event.content_type or "application/octet-stream",
+        sha256(event.payload),
+    )
+    event.encryption = ENCRYPTION.new(
+        scheme=1, recipient=sha256(key), encapsulation=encapsulation, reader=reader
+    )
 
 
 class ReaderKeys:
@@ -64,12 +72,18 @@ class ReaderKeys:
         if encryption is None:
             return decoded.payload
         key = self._keys.get(encryption.recipient)
-        ensure(key is not None, "payload.unreadable", f"the file lacks this key of the reader {encryption.reader}")
+        ensure(
+            key is not None,
+            "payload.unreadable",
+            f"the file lacks this key of the reader {encryption.reader}",
+        )
         try:
             opened = SUITE.decrypt(encryption.encapsulation + decoded.payload, key, info)
             if not encryption.person:
                 return opened
-            ensure(bool(person), "payload.erased", f"the payload also needs the secret of {encryption.person}")
+            ensure(
+                bool(person), "payload.erased", f"the payload also needs the secret of {encryption.person}"
+            )
             return AESGCM(hmac.digest(person, b"payload", "sha256")).decrypt(opened[:12], opened[12:], info)
         except (InvalidTag, ValueError):
             note = "the ciphertext was changed or made for another event, or the person's secret is wrong"
@@ -79,7 +93,10 @@ class ReaderKeys:
 def private_key(seed: bytes):
     """Expands the seed of a period, as X-Wing does."""
     both = hashlib.shake_256(seed).digest(96)
-    halves = mlkem.MLKEM768PrivateKey.from_seed_bytes(both[:64]), x25519.X25519PrivateKey.from_private_bytes(both[64:])
+    halves = (
+        mlkem.MLKEM768PrivateKey.from_seed_bytes(both[:64]),
+        x25519.X25519PrivateKey.from_private_bytes(both[64:]),
+    )
     return hpke.MLKEM768X25519PrivateKey(*halves)
 
 

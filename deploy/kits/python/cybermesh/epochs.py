@@ -86,7 +86,9 @@ class KnownEpochs:
         ensure(epoch <= len(self.ends), "receipt.epoch_unknown", f"no epoch change leads to epoch {epoch}")
         begun = self.ends[epoch - 1].height if epoch else self.committees[0].root_height
         ensure(
-            height > begun, "receipt.epoch_not_begun", f"height {height}, but epoch {epoch} starts after {begun}"
+            height > begun,
+            "receipt.epoch_not_begun",
+            f"height {height}, but epoch {epoch} starts after {begun}",
         )
         if self.has_ended(epoch):
             end = self.ends[epoch]
@@ -94,7 +96,9 @@ class KnownEpochs:
             # Only the last decision may end the epoch.
             inner = height < end.height and not decision.ends_epoch()
             last = inner or EpochEnd.of(decision).encoded() == end.encoded()
-            ensure(last, "receipt.epoch_change_fork", "the decision conflicts with the known end of its epoch")
+            ensure(
+                last, "receipt.epoch_change_fork", "the decision conflicts with the known end of its epoch"
+            )
 
     def learn(self, decision: Decision) -> None:
         """Records a proven decision as the end of its epoch, if it is the first known to end that epoch."""

@@ -53,7 +53,11 @@ def check_fields(event) -> None:
 def check_signature_list(signatures, signer: bytes) -> None:
     """Checks the algorithms, lengths, order and key id of one signer's signatures, without verifying them."""
     check_rules(SIGNATURE_LIST, _signature_rules(signatures))
-    ensure(all(half.kid == signer for half in signatures), "authn.deny.other_key", "a signature names another key")
+    ensure(
+        all(half.kid == signer for half in signatures),
+        "authn.deny.other_key",
+        "a signature names another key",
+    )
 
 
 def _signature_rules(signatures):
@@ -96,9 +100,15 @@ def _rules(event):
 
 def _label_rules(labels):
     yield "labels", len(labels) <= LABELS_MAX and ascending([label.name for label in labels])
-    yield "labels", sum(len((label.name + label.value).encode("utf-8")) for label in labels) <= LABELS_BYTES_MAX
+    yield (
+        "labels",
+        sum(len((label.name + label.value).encode("utf-8")) for label in labels) <= LABELS_BYTES_MAX,
+    )
     for label in labels:
-        yield "labels", LABEL_NAME.match(label.name) is not None and text_is_clean(label.value, 1, EVENT_TEXT_MAX)
+        yield (
+            "labels",
+            LABEL_NAME.match(label.name) is not None and text_is_clean(label.value, 1, EVENT_TEXT_MAX),
+        )
 
 
 def _trace_rules(trace):

@@ -6,11 +6,17 @@ may contain any character. `decode` also applies the rules of admission. Both ke
 `Seal.verify` checks the signatures that the registry requires, using ZIP-215 for Ed25519.
 """
 
-
 from . import ed25519, hashes, mldsa, trees
 from .event_rules import SIGNATURE_LIST, check_fields, check_signature_list
 from .keys import ED25519, NAMES, KeyList
-from .limits import BUNDLE_EVENTS_MAX, EVENT_BYTES_MAX, ITEM_BYTES_MAX, NONCE_BYTES, SIGNATURES_MAX, SIGNED_EVENT_OVERHEAD_MAX
+from .limits import (
+    BUNDLE_EVENTS_MAX,
+    EVENT_BYTES_MAX,
+    ITEM_BYTES_MAX,
+    NONCE_BYTES,
+    SIGNATURES_MAX,
+    SIGNED_EVENT_OVERHEAD_MAX,
+)
 from .messages import BUNDLE, EVENT, SIGNED_EVENT, decode_strict
 from .protobuf import DecodeError, Message, encode, read, split
 from .refusal import Refusal, as_code, ensure
@@ -24,7 +30,9 @@ SIGNATURES_FIELD = 2
 SIGNATURES_READ_MAX = 16
 PRODUCER_FIELD, PAYLOAD_FIELD, HASH_FIELD = 5, 20, 21
 # A proof reads no other field.
-EVENT_IN_PROOF = Message("Event", *(EVENT.fields[number] for number in (PRODUCER_FIELD, PAYLOAD_FIELD, HASH_FIELD)))
+EVENT_IN_PROOF = Message(
+    "Event", *(EVENT.fields[number] for number in (PRODUCER_FIELD, PAYLOAD_FIELD, HASH_FIELD))
+)
 
 
 class Seal:
@@ -86,7 +94,9 @@ class SignedEvent:
 
         ensure(len(wrapper.path) % 32 == 0, "event.bundle", "the path is not a list of hashes")
         leaf = trees.leaf_hash(event.id + wrapper.nonce)
-        root = as_code("event.bundle", trees.root_by_path, leaf, wrapper.index, count, chunks(wrapper.path, 32))
+        root = as_code(
+            "event.bundle", trees.root_by_path, leaf, wrapper.index, count, chunks(wrapper.path, 32)
+        )
         return cls(event, wrapper.nonce, Seal(count, root, event.producer, wrapper.signatures))
 
     def is_payload_left_out(self) -> bool:
@@ -113,7 +123,11 @@ def decode_event(data: bytes):
     """Works like `read_event`, and also applies the rules of admission."""
     ensure(len(data) <= EVENT_BYTES_MAX, "event.too_large", f"an event has at most {EVENT_BYTES_MAX} bytes")
     event = _read_framed(data, EVENT)
-    ensure(encode(EVENT, event) + event.unknown_fields == data, "event.malformed", "the encoding is not canonical")
+    ensure(
+        encode(EVENT, event) + event.unknown_fields == data,
+        "event.malformed",
+        "the encoding is not canonical",
+    )
     check_fields(event)
     check_payload(event)
     return event
@@ -135,17 +149,27 @@ def _read_framed(data: bytes, kind: Message):
 
     # The id does not cover the payload, so the payload must have one form and one hash.
     numbers = [number for number, _, _ in split(data)]
-    ensure(numbers.count(PAYLOAD_FIELD) == bool(event.payload), "event.malformed", "the payload is empty or repeated")
+    ensure(
+        numbers.count(PAYLOAD_FIELD) == bool(event.payload),
+        "event.malformed",
+        "the payload is empty or repeated",
+    )
     ensure(numbers.count(HASH_FIELD) <= 1, "event.malformed", "the payload's hash is repeated")
 
     event.id = event_id(data)
-    event.unknown_fields = b"".join(encoded for number, _, encoded in split(data) if number not in EVENT.fields)
+    event.unknown_fields = b"".join(
+        encoded for number, _, encoded in split(data) if number not in EVENT.fields
+    )
     return event
 
 
 def check_payload(event) -> None:
     """Refuses a payload that does not match the event's hash. An absent payload counts as empty."""
-    ensure(event.content_sha256 == hashes.sha256(event.payload), "event.content_hash", "the payload has another SHA-256")
+    ensure(
+        event.content_sha256 == hashes.sha256(event.payload),
+        "event.content_hash",
+        "the payload has another SHA-256",
+    )
 
 
 def event_id(data: bytes) -> bytes:

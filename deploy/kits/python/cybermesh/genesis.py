@@ -32,7 +32,11 @@ class GenesisHead(Versioned):
 
     def committee(self, chain: bytes) -> Committee:
         """Returns the committee of epoch 0, if this is the head of the trusted chain."""
-        ensure(hashes.tagged(hashes.GENESIS, self.encoded()) == chain, "genesis.other", "the hash is not the trusted hash")
+        ensure(
+            hashes.tagged(hashes.GENESIS, self.encoded()) == chain,
+            "genesis.other",
+            "the hash is not the trusted hash",
+        )
         return Committee(chain, 0, self.scheme, self.validators, 0, self.protocol_version)
 
 

@@ -26,28 +26,45 @@ class Home:
 
     def __init__(self, folder: str | None = None, kafka: Mapping[str, object] | None = None):
         if not (folder := folder or os.environ.get("CYBERMESH_HOME")):
-            raise OSError("no client's folder is configured; set CYBERMESH_HOME to the folder of endpoints.json")
+            raise OSError(
+                "no client's folder is configured; set CYBERMESH_HOME to the folder of endpoints.json"
+            )
         self.folder = Path(folder)
         endpoints = json.loads((self.folder / "endpoints.json").read_bytes())
         self.chain: bytes = bytes.fromhex(endpoints["genesis"])
         self.genesis: bytes = (self.folder / "genesis.cbor").read_bytes()
-        self.kafka: dict[str, object] = {"bootstrap.servers": ",".join(endpoints.get("brokers", [])), **(kafka or {})}
+        self.kafka: dict[str, object] = {
+            "bootstrap.servers": ",".join(endpoints.get("brokers", [])),
+            **(kafka or {}),
+        }
         self.tls: ssl.SSLContext | None = _tls(self.folder / endpoints["tls"]) if "tls" in endpoints else None
         scheme = "https" if self.tls else "http"
-        self.nodes: list[str] = [f"{scheme}://{node['http']}" for node in endpoints["nodes"] if "http" in node]
+        self.nodes: list[str] = [
+            f"{scheme}://{node['http']}" for node in endpoints["nodes"] if "http" in node
+        ]
         file = self.folder / "client.token"
-        self.token: str | None = os.environ.get("CYBERMESH_TOKEN") or (file.read_text("utf-8").strip() if file.exists() else None)
+        self.token: str | None = os.environ.get("CYBERMESH_TOKEN") or (
+            file.read_text("utf-8").strip() if file.exists() else None
+        )
         self._producer, self._rows = endpoints.get("producer"), Rows(self.chain)
 
-    def producer(self, topic: str = "ai.anomalies.v1", passphrase: str | None = None, encrypt_for: str = "") -> SignedProducer:
+    def producer(
+        self, topic: str = "ai.anomalies.v1", passphrase: str | None = None, encrypt_for: str = ""
+    ) -> SignedProducer:
         """Returns a producer with the folder's key, which fills in network and tenant. `encrypt_for` names a reader."""
         if self._producer is None:
-            raise OSError(f"{self.folder} has no producer; make a folder with `cybermesh auth register --signs`")
+            raise OSError(
+                f"{self.folder} has no producer; make a folder with `cybermesh auth register --signs`"
+            )
         key, tenant = str(self.folder / self._producer["key"]), self._producer["tenant"]
         genesis, keys = open_genesis(self.genesis, self.chain), open_key_file(key, passphrase)
-        reader = Reader(encrypt_for, tenant, self.chain, self.nodes, self.tls, self.token) if encrypt_for else None
+        reader = (
+            Reader(encrypt_for, tenant, self.chain, self.nodes, self.tls, self.token) if encrypt_for else None
+        )
         defaults, size = {"network": genesis.network, "tenant": tenant}, genesis.event_bytes
-        return SignedProducer(self.kafka, topic, keys, Seqs(key + ".seqs"), self.highest, size, reader, defaults, FIRST_STREAM)
+        return SignedProducer(
+            self.kafka, topic, keys, Seqs(key + ".seqs"), self.highest, size, reader, defaults, FIRST_STREAM
+        )
 
     def follow(self, *topics: str) -> Generator[RecordResult, None, None]:
         """Yields the result of each record of these topics, old and new, without end."""
@@ -57,7 +74,10 @@ class Home:
     def highest(self, kid: bytes, stream: int) -> int:
         """Returns the proven highest number in a stream of the folder's tenant."""
         tenant, failure = self._producer["tenant"], "endpoints.json has no HTTP address"
-        name, key = f"stream/{kid.hex()}/{stream}", STREAMS_SPACE + f"{tenant}\0".encode() + kid + stream.to_bytes(4)
+        name, key = (
+            f"stream/{kid.hex()}/{stream}",
+            STREAMS_SPACE + f"{tenant}\0".encode() + kid + stream.to_bytes(4),
+        )
         for address in self.nodes:
             try:
                 row, _ = self._rows.read(Node(address, self.tls, self.token), name, tenant, key, time.time())

@@ -81,7 +81,13 @@ class SignedProducer:
         import confluent_kafka
 
         self.client, self.settings, self.defaults = confluent_kafka, settings, defaults or {}
-        self.topic, self.keys, self.seqs, self.highest, self.first_stream = topic, keys, seqs, highest, first_stream
+        self.topic, self.keys, self.seqs, self.highest, self.first_stream = (
+            topic,
+            keys,
+            seqs,
+            highest,
+            first_stream,
+        )
         self.kid, self.event_bytes, self.encrypt_for = keys.key_list.kid(), event_bytes, encrypt_for
         self.lock, self.gathered, self.timer, self.due = threading.RLock(), [], None, 0.0
         self.delivered, self.failed = deque(), deque(seqs.unsent(self.kid, topic))
@@ -106,14 +112,20 @@ class SignedProducer:
         # This trial gives the size, and finds an invalid key. The final ciphertext needs the event's number.
         encrypt(draft)
         encoded = encode(EVENT, draft)
-        ensure(len(encoded) <= self.event_bytes, "event.too_large", f"an event has at most {self.event_bytes} bytes")
+        ensure(
+            len(encoded) <= self.event_bytes,
+            "event.too_large",
+            f"an event has at most {self.event_bytes} bytes",
+        )
         check_fields(draft)
         check_payload(draft)
         entry = _Gathered(draft, len(encoded), cursor, Future(), encrypt)
         entry.future.set_running_or_notify_cancel()
         with self.lock:
             if not self.seqs.has(self.kid, stream):
-                self.seqs.begin(self.kid, stream, self._scan(stream - self.first_stream, self.highest(self.kid, stream)))
+                self.seqs.begin(
+                    self.kid, stream, self._scan(stream - self.first_stream, self.highest(self.kid, stream))
+                )
             if sum(other.size for other in self.gathered) + entry.size > GATHER_BYTES_MAX:
                 self._close()
             self.kafka.poll(0)
@@ -140,7 +152,10 @@ class SignedProducer:
 
     def _gather(self, entry: _Gathered) -> None:
         if not self.gathered:
-            self.due, self.timer = time.monotonic() + GATHER_S, threading.Timer(GATHER_S, self._close_when_due)
+            self.due, self.timer = (
+                time.monotonic() + GATHER_S,
+                threading.Timer(GATHER_S, self._close_when_due),
+            )
             self.timer.start()
         self.gathered.append(entry)
 
@@ -158,7 +173,10 @@ class SignedProducer:
         with self.seqs.file:
             while self.delivered:
                 self.seqs.forget(self.delivered.popleft())
-            bundles = [self._store(list(run)) for _, run in groupby(by_stream, lambda entry: _bundle_key(entry.event))]
+            bundles = [
+                self._store(list(run))
+                for _, run in groupby(by_stream, lambda entry: _bundle_key(entry.event))
+            ]
             if cursors:
                 self.seqs.set_cursor(self.kid, self.topic, cursors[-1])
         self.gathered, self.timer = [], None
@@ -172,7 +190,9 @@ class SignedProducer:
         for seq, entry in enumerate(entries, self.seqs.spend(self.kid, stream, len(entries))):
             entry.event.seq = seq
             entry.encrypt(entry.event)
-        return self.seqs.keep(self.kid, self.topic, stream, sign_bundle([entry.event for entry in entries], self.keys))
+        return self.seqs.keep(
+            self.kid, self.topic, stream, sign_bundle([entry.event for entry in entries], self.keys)
+        )
 
     def _resend(self) -> None:
         for _ in range(len(self.failed)):
@@ -189,7 +209,9 @@ class SignedProducer:
 
         while True:
             try:
-                return self.kafka.produce(self.topic, value, partition=stream - self.first_stream, on_delivery=on_delivery)
+                return self.kafka.produce(
+                    self.topic, value, partition=stream - self.first_stream, on_delivery=on_delivery
+                )
             except BufferError:  # The client's queue is full.
                 self.kafka.poll(1)
             except self.client.KafkaException as error:  # For example, no transaction is open.
@@ -308,13 +330,17 @@ def follow_records(settings: dict, records: RecordVerifier):
     began = targeted = 0.0
 
     def ends(partition_ids) -> dict:
-        return {partition_id: _ends(client, watcher, parts[partition_id])[1] for partition_id in partition_ids}
+        return {
+            partition_id: _ends(client, watcher, parts[partition_id])[1] for partition_id in partition_ids
+        }
 
     def are_reached(ends: dict) -> bool:
         return all(reached[partition_id] >= end for partition_id, end in ends.items())
 
     try:
-        reader.assign([client.TopicPartition(*partition_id, client.OFFSET_BEGINNING) for partition_id in parts])
+        reader.assign(
+            [client.TopicPartition(*partition_id, client.OFFSET_BEGINNING) for partition_id in parts]
+        )
         targets = ends(parts)
         while True:
             for message in reader.consume(500, 0.2):
@@ -363,7 +389,11 @@ class _Gaps:
 
     def poll(self) -> list:
         """Returns the available results, excluding commits, epochs and repeats."""
-        begun = {partition_id for partition_id in self.records.streams if self.records.last(partition_id) is not None}
+        begun = {
+            partition_id
+            for partition_id in self.records.streams
+            if self.records.last(partition_id) is not None
+        }
         found = []
         for read in self.records.poll():
             if read.partition_id not in (COMMITS, EPOCHS) and read.status != REPEATED:
@@ -384,7 +414,11 @@ class _Gaps:
     def announced(self) -> dict:
         """Returns the heads in the newest commits record that the caller has not received yet."""
         heads = self.lacking(self.records.behind())
-        return {partition_id: head for partition_id, head in heads.items() if partition_id not in (COMMITS, EPOCHS)}
+        return {
+            partition_id: head
+            for partition_id, head in heads.items()
+            if partition_id not in (COMMITS, EPOCHS)
+        }
 
     def lacking(self, heads: dict) -> dict:
         """Returns the heads that the caller has not received yet."""

@@ -34,7 +34,9 @@ from .refusal import Refusal, ensure
 FORMAT = "key_file.format"
 TITLE = "CyberMesh private keys"
 OPEN_TITLE = "CyberMesh open keys"
-OPEN_FILE = re.compile(OPEN_TITLE + r"\nversion: 1\nrole: (\w+)\nml-dsa: (44|65|87)\nseed: ([0-9a-fA-F]{64})$")
+OPEN_FILE = re.compile(
+    OPEN_TITLE + r"\nversion: 1\nrole: (\w+)\nml-dsa: (44|65|87)\nseed: ([0-9a-fA-F]{64})$"
+)
 BEGIN = "-----BEGIN ENCRYPTED PRIVATE KEY-----"
 END = "-----END ENCRYPTED PRIVATE KEY-----"
 
@@ -76,7 +78,9 @@ def parse_private(text: str, passphrase: str | None = None) -> KeySet:
     )
     role, kid, stored = (_value(line, label) for line, label in zip(lines[2:], ("role: ", "kid: ", "seal: ")))
     ensure(role in ROLES, FORMAT, "unknown role")
-    ensure("\nuri: pkcs11:" not in rest, "key.token", "the kit cannot use a key in a token: let the gateway sign")
+    ensure(
+        "\nuri: pkcs11:" not in rest, "key.token", "the kit cannot use a key in a token: let the gateway sign"
+    )
     ensure(rest.count(BEGIN) <= BLOCKS_MAX, FORMAT, "more keys than any role has")
     keys = []
     while rest.strip():

@@ -3,7 +3,6 @@
 A key set signs with every key of its key list, in algorithm order. A network key is loaded but does not sign.
 """
 
-
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from . import mldsa

@@ -27,14 +27,28 @@ WAIT_S, TRIES, PAUSE_S = 10, 3, 1
 # A state that is older than 60 s could show a key that has been replaced, or a used number as free.
 AGE_S_MAX = 60
 # The errors that an unreachable or misbehaving node can cause.
-BAD_ANSWER = (OSError, HTTPException, Refusal, ValueError, LookupError, TypeError, OverflowError, RecursionError)
+BAD_ANSWER = (
+    OSError,
+    HTTPException,
+    Refusal,
+    ValueError,
+    LookupError,
+    TypeError,
+    OverflowError,
+    RecursionError,
+)
 
 
 class Node:
     """The HTTP API of one node. `tls` is an `ssl.SSLContext`, and `token` is an API key or a JWT."""
 
     def __init__(self, address: str, tls=None, token: str | None = None):
-        self.address, self.url, self.tls, self.headers = address, urlsplit(address), tls, token_headers(address, token)
+        self.address, self.url, self.tls, self.headers = (
+            address,
+            urlsplit(address),
+            tls,
+            token_headers(address, token),
+        )
 
     def get(self, path: str, query: dict) -> dict:
         """Returns a JSON answer."""
@@ -82,15 +96,24 @@ class Rows:
         if self._known is None:
             head = decode_canonical(GenesisHead, node.read("/v1/genesis/head"))
             self._known = KnownEpochs(head.committee(self.chain), [], None)
-        while changes := node.get("/v1/epoch-changes", {"from_epoch": len(self._known.ends)})["epoch_changes"]:
+        while changes := node.get("/v1/epoch-changes", {"from_epoch": len(self._known.ends)})[
+            "epoch_changes"
+        ]:
             for change in changes:
                 self._known.extend(from_base64(EpochChange, change))
         answer = node.get(f"/v1/state/{name}", {"tenant": tenant, "proof": "true"})["proof"]
-        decision, proof = proven_decision(self._known, self.chain, answer["decision"]), from_base64(StateProof, answer["rows"][0])
+        decision, proof = (
+            proven_decision(self._known, self.chain, answer["decision"]),
+            from_base64(StateProof, answer["rows"][0]),
+        )
         check_state(proof, decision)
         ensure(proof.key == key, "state_proof.form", "a row that was not asked for")
         decided_s = decision.time_us / 1e6
-        ensure(now_s - decided_s <= AGE_S_MAX, "state_proof.height", "the state is old; check the node, and this machine's clock")
+        ensure(
+            now_s - decided_s <= AGE_S_MAX,
+            "state_proof.height",
+            "the state is old; check the node, and this machine's clock",
+        )
         return proof.value, decided_s
 
 
@@ -107,8 +130,9 @@ def proven_decision(known: KnownEpochs, chain: bytes, proof: dict) -> Decision:
     decision_proof = CERTIFICATE, certificate
     if proof["newer"]:
         path = PATH.from_cbor([b64decode(step) for step in proof["path"]])
-        decision_proof = HISTORY, HistoryProof(
-            decision=from_base64(Decision, proof["newer"]), certificate=certificate, path=path
+        decision_proof = (
+            HISTORY,
+            HistoryProof(decision=from_base64(Decision, proof["newer"]), certificate=certificate, path=path),
         )
     # A proof can record the end of an epoch, so each thread works on its own copy.
     known = copy(known)

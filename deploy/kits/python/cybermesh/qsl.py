@@ -34,7 +34,11 @@ EPOCH, MILLISECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
 def envelope(keys, record: dict, now_ms: int) -> dict:
     """Returns the envelope of a record of `/v1/records/stream`, as `cybermesh forward` makes it."""
     event = record.get("event")
-    ensure(bool(event) and not event.get("encrypted"), MALFORMED, "the record has no event with a readable payload")
+    ensure(
+        bool(event) and not event.get("encrypted"),
+        MALFORMED,
+        "the record has no event with a readable payload",
+    )
     core = parse(base64.b64decode(event["payload"]))
     trace, resource = event.get("trace") or {}, event.get("resource")
     detail = {
@@ -51,7 +55,12 @@ def envelope(keys, record: dict, now_ms: int) -> dict:
         "sig_compact": sign(keys, core, now_ms),
     }
     source = "qsl." + event["type"].split(".")[0].lower()
-    return {"source": source, "detail-type": event["type"], "resources": [resource] if resource else [], "detail": detail}
+    return {
+        "source": source,
+        "detail-type": event["type"],
+        "resources": [resource] if resource else [],
+        "detail": detail,
+    }
 
 
 def sign(keys, core: dict, now_ms: int) -> str:
@@ -87,7 +96,11 @@ def verify(text: bytes, key_of, received_ms: int) -> dict:
     ensure(key is not None, "qsl.unknown_key", "the kid names no trusted key")
     signed = f"{parts[0]}.{parts[1]}".encode()
     ensure(mldsa.is_valid(ML_DSA_44, key, signed, signature), "qsl.signature", "the signature is invalid")
-    ensure(encode(canonical(core)) == parts[1], "qsl.payload_mismatch", "detailCore differs from the signed payload")
+    ensure(
+        encode(canonical(core)) == parts[1],
+        "qsl.payload_mismatch",
+        "detailCore differs from the signed payload",
+    )
     ensure(abs(sent_ms - received_ms) <= SKEW_MAX_MS, "qsl.time_skew", "ts is more than 5 minutes off")
     return message
 
@@ -99,7 +112,9 @@ def listed_keys(text: bytes) -> dict:
     """
     keys = {}
     for one in _member(parse(text), "keys", list, MALFORMED):
-        ensure(_member(one, "kty", str, MALFORMED) == "PQK", MALFORMED, "the list is not of the form compat=qsl")
+        ensure(
+            _member(one, "kty", str, MALFORMED) == "PQK", MALFORMED, "the list is not of the form compat=qsl"
+        )
         keys[_member(one, "kid", str, MALFORMED)] = decode(_member(one, "x", str, MALFORMED))
     return keys
 
@@ -178,7 +193,11 @@ def _check(value, levels: int) -> None:
 
 
 def _member(value, name: str, kind: type, code: str):
-    ensure(isinstance(value, dict) and isinstance(value.get(name), kind), code, f"{name} is missing or of a wrong type")
+    ensure(
+        isinstance(value, dict) and isinstance(value.get(name), kind),
+        code,
+        f"{name} is missing or of a wrong type",
+    )
     return value[name]
 
 

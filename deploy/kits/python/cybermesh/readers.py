@@ -41,7 +41,13 @@ class Reader:
     """
 
     def __init__(
-        self, name: str, tenant: str, chain: bytes, nodes: Iterable[str], tls: SSLContext | None = None, token: str | None = None
+        self,
+        name: str,
+        tenant: str,
+        chain: bytes,
+        nodes: Iterable[str],
+        tls: SSLContext | None = None,
+        token: str | None = None,
     ):
         self.name, self.tenant, self._rows = name, tenant, Rows(chain)
         self._nodes, self._lock = deque(Node(node, tls, token) for node in nodes), threading.Lock()
@@ -50,8 +56,16 @@ class Reader:
 
     def cipher_for(self, event):
         """Returns a function that encrypts the event's present payload, and takes the event once it has its number."""
-        ensure(event.tenant == self.tenant, "reader.no_key", f"the reader {self.name} belongs to the tenant {self.tenant}")
-        ensure(not (event.encryption or event.custody), "event.field", "encryption or custody already covers the payload")
+        ensure(
+            event.tenant == self.tenant,
+            "reader.no_key",
+            f"the reader {self.name} belongs to the tenant {self.tenant}",
+        )
+        ensure(
+            not (event.encryption or event.custody),
+            "event.field",
+            "encryption or custody already covers the payload",
+        )
         with self._lock:
             now_s = time.time()
             key = self._key(event, now_s)
@@ -59,14 +73,24 @@ class Reader:
                 self._refresh(now_s)
                 key = self._key(event, now_s)
             is_recent = now_s - self._decided_s <= AGE_S_MAX
-            ensure(is_recent, "reader.no_key", f"no node proves recent keys of the reader {self.name}; {self._failure}")
-        ensure(key is not None, "reader.no_key", f"the reader {self.name} has no key for now; see `cybermesh reader list`")
+            ensure(
+                is_recent,
+                "reader.no_key",
+                f"no node proves recent keys of the reader {self.name}; {self._failure}",
+            )
+        ensure(
+            key is not None,
+            "reader.no_key",
+            f"the reader {self.name} has no key for now; see `cybermesh reader list`",
+        )
         return partial(encrypt, self.name, key, event.payload)
 
     def _key(self, event, now_s: float) -> bytes | None:
         periods = self._row.periods if now_s - self._decided_s <= AGE_S_MAX else []
         # An attacker may choose the event's time, which must not select a destroyed key or one of the far future.
-        periods = [period for period in periods if period.from_ms - DAY_MS <= now_s * 1000 < period.until_ms + DAY_MS]
+        periods = [
+            period for period in periods if period.from_ms - DAY_MS <= now_s * 1000 < period.until_ms + DAY_MS
+        ]
         times_ms = event.created_at_ms, now_s * 1000
         keys = (period.key for ms in times_ms for period in periods if period.from_ms <= ms < period.until_ms)
         return next(keys, None)

@@ -34,7 +34,12 @@ class TxLeaf(Record):
     """A leaf of a block's transaction tree: one signed event or another item, with its outcome."""
 
     NAME, BYTES_MAX = "tx leaf", ITEM_BYTES_MAX + 64
-    FIELDS = {"index": NUMBER, "author": INDEX, "outcome": U16, "item": Tagged(dict.fromkeys(KINDS, Blob(ITEM_BYTES_MAX)))}
+    FIELDS = {
+        "index": NUMBER,
+        "author": INDEX,
+        "outcome": U16,
+        "item": Tagged(dict.fromkeys(KINDS, Blob(ITEM_BYTES_MAX))),
+    }
 
 
 class HistoryProof(Record):

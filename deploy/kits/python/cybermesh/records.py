@@ -143,7 +143,9 @@ class RecordVerifier:
                     found = self._prove(partition_id, value)
                     if found is None and stage != "expired":
                         break
-                    ensure(found is not None, "record.unproven", "no commits or epochs record proves the record")
+                    ensure(
+                        found is not None, "record.unproven", "no commits or epochs record proves the record"
+                    )
                 except Refusal as refusal:
                     stream.waiting.popleft()
                     stream.size -= len(value)
@@ -243,7 +245,11 @@ class RecordVerifier:
     def behind(self) -> dict:
         """Returns the heads of the partitions that lag behind the newest commits record."""
         heads = {partition_id: self.heads.get(partition_id, 0) for partition_id in self.streams}
-        return {partition_id: head for partition_id, head in heads.items() if (self.last(partition_id) or 0) < head}
+        return {
+            partition_id: head
+            for partition_id, head in heads.items()
+            if (self.last(partition_id) or 0) < head
+        }
 
 
 def _numbered(stream: _Stream, partition_id, offset: int, number: int, height: int, leaf) -> RecordResult:

@@ -33,7 +33,9 @@ class Seqs:
 
     def has(self, kid: bytes, stream: int) -> bool:
         """Returns whether the file knows a stream."""
-        return bool(self.file.execute("SELECT 1 FROM spent WHERE kid = ? AND stream = ?", (kid, stream)).fetchall())
+        return bool(
+            self.file.execute("SELECT 1 FROM spent WHERE kid = ? AND stream = ?", (kid, stream)).fetchall()
+        )
 
     def begin(self, kid: bytes, stream: int, above: int) -> None:
         """Adds a stream whose numbers up to `above` are already used."""
@@ -62,7 +64,9 @@ class Seqs:
 
     def cursor(self, kid: bytes, topic: str) -> int:
         """Returns the stored position in the producer's input, or 0."""
-        rows = self.file.execute("SELECT cursor FROM cursors WHERE kid = ? AND topic = ?", (kid, topic)).fetchall()
+        rows = self.file.execute(
+            "SELECT cursor FROM cursors WHERE kid = ? AND topic = ?", (kid, topic)
+        ).fetchall()
         return rows[0][0] if rows else 0
 
     def set_cursor(self, kid: bytes, topic: str, cursor: int) -> None:

@@ -37,7 +37,9 @@ def subtree_of(key: bytes) -> bytes:
     """Returns the subtree id of a key. A key is `space ‖ scope ‖ 0 ‖ name`, and the id is the key without its name."""
     scope, zero, _ = key[1:].partition(b"\0")
     is_utf8 = scope.decode("utf-8", "ignore").encode() == scope
-    ensure(zero and 1 <= len(scope) <= SCOPE_BYTES_MAX and is_utf8, "state_proof.form", "the key has no scope")
+    ensure(
+        zero and 1 <= len(scope) <= SCOPE_BYTES_MAX and is_utf8, "state_proof.form", "the key has no scope"
+    )
     return key[: len(scope) + 2]
 
 
@@ -61,7 +63,12 @@ class EntryProof(Record):
     """A proof of the entry of a subtree, or that the subtree is empty (`None`)."""
 
     NAME, BYTES_MAX = "entry proof", 2 * 34 * STATE_PROOF_STEPS_MAX + 256
-    FIELDS = {"entry": Maybe(Entry), "neighbour": Maybe(StateLeaf), "siblings": SIBLINGS, "tenant_siblings": SIBLINGS}
+    FIELDS = {
+        "entry": Maybe(Entry),
+        "neighbour": Maybe(StateLeaf),
+        "siblings": SIBLINGS,
+        "tenant_siblings": SIBLINGS,
+    }
 
     def root(self, subtree: bytes) -> bytes:
         """Computes the state root that the proof implies for a subtree id."""
@@ -78,7 +85,9 @@ class StateProof(Versioned):
     """A proof of a key's value, or of its absence (`None`) with the neighbouring leaf on its path, if any."""
 
     NAME = "state proof"
-    BYTES_MAX = STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX + 34 * STATE_PROOF_STEPS_MAX + EntryProof.BYTES_MAX + 320
+    BYTES_MAX = (
+        STATE_KEY_BYTES_MAX + STATE_VALUE_BYTES_MAX + 34 * STATE_PROOF_STEPS_MAX + EntryProof.BYTES_MAX + 320
+    )
     FIELDS = {
         "version": U16,
         "height": NUMBER,
@@ -163,7 +172,9 @@ class SubtreeList:
 
     def finish(self) -> dict[bytes, bytes]:
         """Returns all rows of the subtree, ascending by key."""
-        ensure(_branch(self._leaves, 0) == self._root, "state_proof.root", "a row was dropped, added or altered")
+        ensure(
+            _branch(self._leaves, 0) == self._root, "state_proof.root", "a row was dropped, added or altered"
+        )
         return dict(sorted(self._rows.items()))
 
 

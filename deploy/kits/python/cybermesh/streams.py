@@ -34,7 +34,11 @@ class Message:
 
 
 def follow_stream(
-    nodes: list[str], path: str, last: str | None = None, tls: SSLContext | None = None, token: str | None = None
+    nodes: list[str],
+    path: str,
+    last: str | None = None,
+    tls: SSLContext | None = None,
+    token: str | None = None,
 ) -> Iterator[Message]:
     """Yields the messages after `last` indefinitely.
 

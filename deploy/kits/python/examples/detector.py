@@ -2,6 +2,7 @@
 
 python examples/detector.py 198.51.100.7
 """
+
 import sys
 from cybermesh import NEXT, Home
 

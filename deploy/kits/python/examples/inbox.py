@@ -44,7 +44,8 @@ def on_workflow(message: dict) -> None:
 
 
 HANDLERS = {
-    ("qsl.payment", f"Payment.{action}.v1"): on_payment for action in ("Initiated", "Authorized", "Settled", "Failed")
+    ("qsl.payment", f"Payment.{action}.v1"): on_payment
+    for action in ("Initiated", "Authorized", "Settled", "Failed")
 } | {
     ("qsl.workflow", f"Workflow.{action}.v1"): on_workflow
     for action in ("Started", "Completed", "Failed", "StatusUpdated", "Error")
@@ -120,12 +121,20 @@ class Inbox:
         record_id, source, detail_type = labels(body)
         try:
             message = qsl.verify(body.encode(), self.keys.get, int(received["Attributes"]["SentTimestamp"]))
-            ensure((source, detail_type) in HANDLERS, "qsl.no_handler", "no handler takes this source and type")
+            ensure(
+                (source, detail_type) in HANDLERS, "qsl.no_handler", "no handler takes this source and type"
+            )
         except Refusal as refusal:
             reason = refusal.code
             attributes = {"reason": {"DataType": "String", "StringValue": reason}}
-            fifo = {"MessageGroupId": "qsl", "MessageDeduplicationId": received["MessageId"]} if self.is_fifo else {}
-            self.sqs.send_message(QueueUrl=self.dead_url, MessageBody=body, MessageAttributes=attributes, **fifo)
+            fifo = (
+                {"MessageGroupId": "qsl", "MessageDeduplicationId": received["MessageId"]}
+                if self.is_fifo
+                else {}
+            )
+            self.sqs.send_message(
+                QueueUrl=self.dead_url, MessageBody=body, MessageAttributes=attributes, **fifo
+            )
         else:
             try:
                 HANDLERS[source, detail_type](message)
@@ -134,7 +143,10 @@ class Inbox:
                 return False
         self.sqs.delete_message(QueueUrl=self.url, ReceiptHandle=received["ReceiptHandle"])
         result = "refused" if reason else "accepted"
-        print(json.dumps({"result": result, "id": record_id, "detail-type": detail_type, "reason": reason}), flush=True)
+        print(
+            json.dumps({"result": result, "id": record_id, "detail-type": detail_type, "reason": reason}),
+            flush=True,
+        )
         return True
 
 
@@ -150,19 +162,29 @@ def labels(body: str) -> list:
 
 def main() -> None:
     """Consumes the queue until a signal ends the program."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--queue", required=True, help="name of the SQS queue")
     parser.add_argument("--keys", required=True, help="URL of a node's /keys/jwks-pqc")
-    parser.add_argument("--kid", action="extend", nargs="+", default=[], help="accept only these of the listed keys")
+    parser.add_argument(
+        "--kid", action="extend", nargs="+", default=[], help="accept only these of the listed keys"
+    )
     parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for https")
-    parser.add_argument("--token-file", type=Path, help="file with an API key; the default is $CYBERMESH_TOKEN")
+    parser.add_argument(
+        "--token-file", type=Path, help="file with an API key; the default is $CYBERMESH_TOKEN"
+    )
     options = parser.parse_args()
     if not is_protected(options.keys):
         parser.error("--keys needs https for another machine, because the list of keys has no proof")
     logging.basicConfig(level=logging.INFO, format="%(message)s")
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
-    token = options.token_file.read_text("utf-8").strip() if options.token_file else os.environ.get("CYBERMESH_TOKEN")
+    token = (
+        options.token_file.read_text("utf-8").strip()
+        if options.token_file
+        else os.environ.get("CYBERMESH_TOKEN")
+    )
     tls = None
     if options.tls:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -96,7 +96,11 @@ def store(state, name, policy, rule: Rule, held, budgets: list, now: int) -> Ans
     rules = state.rules
     key = rule_key(name, rule.cause.origin(), rule.scope, rule.action)
     waiting = pending_key(key, rule)
-    if held is not None and key[2] == SHARED and rule_key(name, REQUESTED, rule.scope, rule.action) in rules.active:
+    if (
+        held is not None
+        and key[2] == SHARED
+        and rule_key(name, REQUESTED, rule.scope, rule.action) in rules.active
+    ):
         return Answer()
     if held in LIMITS and rules.held(waiting) == held:
         return Answer(is_held_back=True)
@@ -141,7 +145,9 @@ def review(state, now: int) -> None:
         elif row in state.offers:
             key, rule, _ = state.offers[row]
             if obsolescence(state, key, rule) or _is_by_thief(state, rule):
-                state.reached["offers withdrawn by the review"] += offers.withdraw(state, rule.scope, key[:2], now)
+                state.reached["offers withdrawn by the review"] += offers.withdraw(
+                    state, rule.scope, key[:2], now
+                )
 
 
 def _review_rule(state, key, now: int) -> None:
@@ -161,7 +167,11 @@ def obsolescence(state, key, rule: Rule):
     """Returns the reason why a rule or pending rule is obsolete, or None."""
     if rule.action in BLOCKING and state.policies.protects(key[:2]):
         return "protected"
-    if rule.action in BLOCKING and key[2] != REQUESTED and state.policies.spares(tenant_of(rule.scope), key[:2]):
+    if (
+        rule.action in BLOCKING
+        and key[2] != REQUESTED
+        and state.policies.spares(tenant_of(rule.scope), key[:2])
+    ):
         return "spared"
     if is_entry(key) and _is_by_thief(state, rule):
         return "stolen"
@@ -172,4 +182,8 @@ def obsolescence(state, key, rule: Rule):
     policy = state.policies.current.get(rule.cause.policy)
     if policy is None or policy.mode != (SHADOW if state.rules.held(key) == HELD_SHADOW else ENABLED):
         return "orphaned"
-    return None if any(clause.name == rule.cause.clause and clause.for_ms for clause in policy.clauses) else "orphaned"
+    return (
+        None
+        if any(clause.name == rule.cause.clause and clause.for_ms for clause in policy.clauses)
+        else "orphaned"
+    )

@@ -83,7 +83,9 @@ class Comparison:
             _agree(where, trace.change_reader(self.state, action) or GOVERNED, found)
             self.outcomes[found] += 1
         elif action.get("action") == "upgrade" and found not in UNCHECKED:
-            refused = self.state.versions.upgrade(trace.take(action, "version", int), trace.take(action, "force", bool))
+            refused = self.state.versions.upgrade(
+                trace.take(action, "version", int), trace.take(action, "force", bool)
+            )
             _agree(where, refused or GOVERNED, found)
             self.outcomes[found] += 1
         elif found == GOVERNED:
@@ -101,10 +103,16 @@ class Comparison:
                 _agree_on_row(f"{where}, {name} {shown(key)}", row_of(self.state, key), row)
                 self.rows[name] += 1
         self._unlisted(where, listed)
-        _agree(f"{where}, rights revision", self.state.rights.revision, trace.take(after, "rights_revision", int))
+        _agree(
+            f"{where}, rights revision", self.state.rights.revision, trace.take(after, "rights_revision", int)
+        )
         _agree_on_row(where, rows.limits(self.state) | rows.reports(self.state), after)
-        self.rows += Counter({"evicted": self.state.evicted, "left-out rules": len(self.state.rules.left_out)})
-        _agree_on_row(where, {"transitions": rows.transitions(self.state), "due_ms": self.state.due_ms()}, after)
+        self.rows += Counter(
+            {"evicted": self.state.evicted, "left-out rules": len(self.state.rules.left_out)}
+        )
+        _agree_on_row(
+            where, {"transitions": rows.transitions(self.state), "due_ms": self.state.due_ms()}, after
+        )
         self.rows.update(f"{change['to']} agents" for change in after["transitions"])
         expected = sorted(map(rows.audit_row, self.state.audit), key=_audit_order)
         _agree(f"{where}, audit", expected, sorted(trace.table(after, "audit"), key=_audit_order))

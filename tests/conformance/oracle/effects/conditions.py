@@ -28,7 +28,9 @@ ENVIRONMENT = cel.NewEnv(
     | {f"event.{name}": INT for name in NUMBERS}
     | {"event.encrypted": BOOL, "event.labels": MAP, "subject": SUBJECT}
     | {"producer.name": STRING, "producer.groups": LIST, "producer.standing": INT, "producer.conduct": INT},
-    functions=[cel.FunctionDecl("within", [cel.Overload("subject_within", BOOL, [SUBJECT, LIST], is_member=True)])],
+    functions=[
+        cel.FunctionDecl("within", [cel.Overload("subject_within", BOOL, [SUBJECT, LIST], is_member=True)])
+    ],
     function_impls={"subject_within": _within},
 )
 
@@ -40,7 +42,11 @@ class Facts:
         self.labels = event.labels
         self.inputs = {f"event.{field}": getattr(event, field) for field in (*TEXTS, *NUMBERS, "encrypted")}
         self.inputs["subject"] = dict(zip(("kind", "value"), name or ("", "")))
-        self.inputs |= {"producer.name": key.owner, "producer.groups": key.groups, "producer.standing": key.standing_bp}
+        self.inputs |= {
+            "producer.name": key.owner,
+            "producer.groups": key.groups,
+            "producer.standing": key.standing_bp,
+        }
 
     def set_state(self, score: int, producers: int, conduct: int) -> None:
         """Adds the inputs that `deny`, `ignore` and quotas cannot read."""

@@ -160,5 +160,7 @@ def _rule_of(state, subject, match: Match, run: list, number: int, ends_ms: int,
         payer=strongest.kid if strongest else _main_key(run),
     )
     priority = state.parameters["automatic_priority"]
-    rule = Rule(event.tenant, match.action(), priority, now, ends_ms, list(cited), "", state.height, cause=cause)
+    rule = Rule(
+        event.tenant, match.action(), priority, now, ends_ms, list(cited), "", state.height, cause=cause
+    )
     return replace(rule, is_shareable=not event.is_restricted() and not subject.is_restricted)

@@ -14,9 +14,43 @@ from .rules import row_key
 from .silence import REACHABILITY
 from .state import subject_key
 
-RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = 11, 12, 25, 27, 28, 29, 30, 31, 32
-ACTIVITY, USAGE, PENDING, REVIEW, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS = 35, 36, 37, 38, 20, 7, 10, 40, 41
-SPACES = RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK, ACTIVITY, USAGE, PENDING, REVIEW
+RULES, DUE, COUNTS, SCOPES, TICKETS, AGENTS, PEERS, AGENT_DUE, AGENT_CLOCK = (
+    11,
+    12,
+    25,
+    27,
+    28,
+    29,
+    30,
+    31,
+    32,
+)
+ACTIVITY, USAGE, PENDING, REVIEW, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS = (
+    35,
+    36,
+    37,
+    38,
+    20,
+    7,
+    10,
+    40,
+    41,
+)
+SPACES = (
+    RULES,
+    DUE,
+    COUNTS,
+    SCOPES,
+    TICKETS,
+    AGENTS,
+    PEERS,
+    AGENT_DUE,
+    AGENT_CLOCK,
+    ACTIVITY,
+    USAGE,
+    PENDING,
+    REVIEW,
+)
 SOURCES, SOURCE_COUNTS = 43, 44
 SPACES += SOURCES, SOURCE_COUNTS, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS, OFFERS_SPACE
 
@@ -31,10 +65,22 @@ def exact_rows(state) -> dict:
         counts = rules.room(tenant), rules.requested(tenant), len(paths)
         pools = [rules.listed(tenant, action) for action in ("deny", "allow")]
         pools += [rules.shared(tenant, is_pending) for is_pending in (False, True)]
-        rows[key_of(COUNTS, tenant)] = encode([*counts, *((total, sorted(each.items())) for total, each in pools)])
-        rows |= {key_of(SCOPES, tenant, path.encode()): encode([path, count]) for path, count in paths.items()}
+        rows[key_of(COUNTS, tenant)] = encode(
+            [*counts, *((total, sorted(each.items())) for total, each in pools)]
+        )
+        rows |= {
+            key_of(SCOPES, tenant, path.encode()): encode([path, count]) for path, count in paths.items()
+        }
     for kid, ticket in fleet.tickets.items():
-        fields = kid, ticket.scope, ticket.count, ticket.used, ticket.expires_ms, ticket.peers, ticket.withdrawn
+        fields = (
+            kid,
+            ticket.scope,
+            ticket.count,
+            ticket.used,
+            ticket.expires_ms,
+            ticket.peers,
+            ticket.withdrawn,
+        )
         rows[key_of(TICKETS, tenant_of(ticket.scope), kid)] = encode(fields)
     for path, agent in fleet.agents.items():
         peer = path, agent.key_list.kid(), agent.key_list.key(ED25519), agent.attributes
@@ -60,7 +106,12 @@ def exact_rows(state) -> dict:
 def _subject_row(subject) -> bytes:
     entries = b"".join(pack(">32s32sHQ", *entry) for entry in subject.entries)
     counters = [
-        (name, counter.offences, counter.until_ms, b"".join(pack(">Q4s32s", *count) for count in counter.counts))
+        (
+            name,
+            counter.offences,
+            counter.until_ms,
+            b"".join(pack(">Q4s32s", *count) for count in counter.counts),
+        )
         for name, counter in sorted(subject.counters.items())
     ]
     score = subject.ages_from_ms, entries, subject.published
@@ -101,12 +152,33 @@ def _policy_rows(state) -> dict:
 
 
 def _status(agent) -> tuple:
-    last = agent.last and (agent.last.id, agent.last.signed_ms, agent.last.at_ms, _enforcement(agent.last.enforcement))
+    last = agent.last and (
+        agent.last.id,
+        agent.last.signed_ms,
+        agent.last.at_ms,
+        _enforcement(agent.last.enforcement),
+    )
     reachability = REACHABILITY.index(agent.reachability)
-    return agent.ticket, agent.enrolled_ms, reachability, agent.deadline_ms, agent.queued_ms, last, agent.steps
+    return (
+        agent.ticket,
+        agent.enrolled_ms,
+        reachability,
+        agent.deadline_ms,
+        agent.queued_ms,
+        last,
+        agent.steps,
+    )
 
 
 def _enforcement(signed) -> tuple:
     failures = [(one.output, one.kind, one.value, one.reason) for one in signed.failures]
     heights = signed.height, signed.changed_height
-    return *heights, signed.outputs, signed.kinds, signed.failed, failures, signed.paused_until_ms, signed.exceptions
+    return (
+        *heights,
+        signed.outputs,
+        signed.kinds,
+        signed.failed,
+        failures,
+        signed.paused_until_ms,
+        signed.exceptions,
+    )

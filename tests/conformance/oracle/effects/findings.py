@@ -67,7 +67,9 @@ def _weigh(state, subject, event, trust: int, now: int) -> None:
     state.reached["ninth producers"] += own is None and len(subject.entries) == ENTRIES_MAX
     state.reached["second keys of an owner"] += own is not None and own.kid != event.producer
     before = list(subject.entries)
-    subject.add(Entry(event.producer, event.id, weight, event.time(now)), own, now, state.parameters["half_life_ms"])
+    subject.add(
+        Entry(event.producer, event.id, weight, event.time(now)), own, now, state.parameters["half_life_ms"]
+    )
     subject.is_restricted |= event.is_restricted() and subject.entries != before
 
 

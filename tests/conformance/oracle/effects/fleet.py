@@ -108,10 +108,16 @@ class Fleet:
     def apply(self, event, now: int) -> str:
         """Applies the event of a registered ticket or agent, and returns its outcome."""
         try:
-            payload = read_payload(SimpleNamespace(**vars(event), encryption=event.encrypted or None, custody=[]))
+            payload = read_payload(
+                SimpleNamespace(**vars(event), encryption=event.encrypted or None, custody=[])
+            )
         except Refusal as refusal:
             return refusal.code
-        return self._enrol(event, payload, now) if event.type == ENROL else self._acknowledge(event, payload, now)
+        return (
+            self._enrol(event, payload, now)
+            if event.type == ENROL
+            else self._acknowledge(event, payload, now)
+        )
 
     def _holder(self, path: str):
         return self.agents[path].key_list.kid() if path in self.agents else None
@@ -126,7 +132,9 @@ class Fleet:
         kid, algorithms = key_list.kid(), key_list.algorithms()
         if ticket is None:
             return "ticket.unknown"
-        has_signed = [(one.kid, one.alg) for one in enrolment.signatures] == [(kid, one) for one in algorithms]
+        has_signed = [(one.kid, one.alg) for one in enrolment.signatures] == [
+            (kid, one) for one in algorithms
+        ]
         refusals = {
             "ticket.scope": not is_below(path, ticket.scope),
             "agent.repeated": self._holder(path) == kid,

@@ -37,10 +37,15 @@ def follow(state, key, now: int) -> None:
     if (key[2], rule.action) == (REQUESTED, "allow"):
         state.reached["offers withdrawn by an allow"] += withdraw(state, tenant, name, now)
     receivers = state.policies.receivers(tenant)
-    if not (rule.is_shareable and rule.action == "deny" and network(name) and is_tenant(tenant) and receivers):
+    if not (
+        rule.is_shareable and rule.action == "deny" and network(name) and is_tenant(tenant) and receivers
+    ):
         return
     of_tenant = key_of(BUDGETS_SPACE, tenant, f"/\0{family_of(name)}\0".encode())
-    limits = {of_tenant: HOURLY_MAX, of_tenant + (rule.by if key[2] == REQUESTED else rule.cause.payer): KEY_HOURLY_MAX}
+    limits = {
+        of_tenant: HOURLY_MAX,
+        of_tenant + (rule.by if key[2] == REQUESTED else rule.cause.payer): KEY_HOURLY_MAX,
+    }
     if any(state.budgets.get(budget, new_budget()).total(now) >= most for budget, most in limits.items()):
         return
     for budget in limits:
@@ -76,7 +81,9 @@ def _is_blocked(rules, tenant: str, name, now: int) -> bool:
     binding = [key for key in stored if rules.active[key].expires_ms > now]
     counting = [key for key in binding if contains(key[:2], name)]
     # With an allow list, as with a kill switch, only an operator's rule can block.
-    if any(key[4] == SUSPEND for key in binding) or any(is_entry(key) and key[4] == "allow" for key in counting):
+    if any(key[4] == SUSPEND for key in binding) or any(
+        is_entry(key) and key[4] == "allow" for key in counting
+    ):
         counting = [key for key in counting if key[2] == REQUESTED]
     _, blocks = max(((rules.active[key].priority, key[4] != "allow") for key in counting), default=(0, False))
     return blocks

@@ -121,7 +121,9 @@ class Policies:
 
     def protects(self, name) -> bool:
         """Returns whether a subject is protected."""
-        return BUILT_IN.covers(name) or any(policy.protected.covers(name) for policy in self.enabled(ALL_TENANTS))
+        return BUILT_IN.covers(name) or any(
+            policy.protected.covers(name) for policy in self.enabled(ALL_TENANTS)
+        )
 
     def spares(self, tenant: str, name) -> bool:
         """Returns whether a subject is protected or never blocked."""
@@ -130,7 +132,11 @@ class Policies:
 
 def first_policies(files, protected) -> list:
     """Returns the policies of a genesis. Its protected subjects become the last one."""
-    listed = {"name": "protected", "tenant": ALL_TENANTS, "protected": [{kind: value} for kind, value in protected]}
+    listed = {
+        "name": "protected",
+        "tenant": ALL_TENANTS,
+        "protected": [{kind: value} for kind, value in protected],
+    }
     texts = [*files, json.dumps({"policy": listed})] if protected else files
     return [Policy(text, ENABLED) for text in texts]
 
@@ -181,7 +187,9 @@ def _clause(position: int, plain: dict) -> Clause:
 
 
 def _quota(plain: dict) -> Quota:
-    return Quota(plain.get("condition", "true"), plain["per"], _rate(plain.get("events")), _rate(plain.get("bytes")))
+    return Quota(
+        plain.get("condition", "true"), plain["per"], _rate(plain.get("events")), _rate(plain.get("bytes"))
+    )
 
 
 def _rate(text):

@@ -57,7 +57,9 @@ class Protection:
 def is_wider(subject, ipv4: int, ipv6: int) -> bool:
     """Returns whether a subject is a prefix shorter than these lengths, also in an embedding of IPv4."""
     own = network(subject)
-    return own is not None and any(one.prefixlen < {4: ipv4, 6: ipv6}[one.version] for one in (own, *inside(own)))
+    return own is not None and any(
+        one.prefixlen < {4: ipv4, 6: ipv6}[one.version] for one in (own, *inside(own))
+    )
 
 
 @cache
@@ -66,7 +68,9 @@ def family_of(subject) -> str:
     own = network(subject)
     if own is None:
         return "other"
-    is_ipv4 = own.version == 4 or any(own.subnet_of(prefix) for prefix in EMBEDDINGS if prefix.prefixlen == 96)
+    is_ipv4 = own.version == 4 or any(
+        own.subnet_of(prefix) for prefix in EMBEDDINGS if prefix.prefixlen == 96
+    )
     return "ipv4" if is_ipv4 else "ipv6"
 
 

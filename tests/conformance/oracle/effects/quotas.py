@@ -6,7 +6,9 @@ FREE_AT_MAX = (1 << 63) - 1
 
 def charge(state, event, facts, size: int, now: int) -> None:
     """Charges an event to the first matching quota for its producer, and to the first for its tenant."""
-    quotas = [(one, *entry) for one in state.policies.enabled(event.tenant) for entry in enumerate(one.quotas)]
+    quotas = [
+        (one, *entry) for one in state.policies.enabled(event.tenant) for entry in enumerate(one.quotas)
+    ]
     for per, kid in (("producer", event.producer), ("tenant", None)):
         matching = (entry for entry in quotas if entry[2].per == per and facts.value(entry[2].condition))
         policy, position, quota = next(matching, (None, None, None))

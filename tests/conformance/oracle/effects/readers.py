@@ -18,7 +18,11 @@ class Readers:
         if revision != replaced:
             return "governance.stale_revision"
         rows = rows | {name: (revision + 1, periods)}
-        if before == periods == 0 or len(rows) > NAMES_MAX or sum(count > 0 for _, count in rows.values()) > READERS_MAX:
+        if (
+            before == periods == 0
+            or len(rows) > NAMES_MAX
+            or sum(count > 0 for _, count in rows.values()) > READERS_MAX
+        ):
             return "governance.reader"
         self.rows[tenant] = rows
         return None

@@ -82,11 +82,24 @@ def _run(state, event, verb: str, target, asked, now: int):
         return _ask_lift(state, target, key, asked.reason, now)
     if verb == "approve":
         return _approve(state, target, event, key, asked.pending, now)
-    rule = Rule(scope, action, asked.priority, now, now + asked.ttl_ms, [event.id], asked.reason, state.height, key.kid)
+    rule = Rule(
+        scope,
+        action,
+        asked.priority,
+        now,
+        now + asked.ttl_ms,
+        [event.id],
+        asked.reason,
+        state.height,
+        key.kid,
+    )
     if asked.list:
         rule = replace(rule, priority=state.parameters["automatic_priority"], is_shareable=False)
         return _set_entry(state, target, rule, now) if asked.ttl_ms else _ask_removal(state, target, key, now)
-    rows = [state.subjects.get((tenant_of(scope), *name), Subject()) for name in (target[:2], of_attacker(target[:2]))]
+    rows = [
+        state.subjects.get((tenant_of(scope), *name), Subject())
+        for name in (target[:2], of_attacker(target[:2]))
+    ]
     rule.is_shareable = not event.is_restricted() and not any(row.is_restricted for row in rows)
     return _make(state, target, rule, now)
 
@@ -155,7 +168,9 @@ def _propose(state, target, rule: Rule, held: int, now: int):
 def _ask_lift(state, target, key, reason: str, now: int):
     if state.rules.in_quarantine(key.kid):
         is_allowed = target[0] != "producer" and target[4] in BLOCKING
-        return None if is_allowed and _lift(state, target, now, only_automatic=True) else "producer.quarantined"
+        return (
+            None if is_allowed and _lift(state, target, now, only_automatic=True) else "producer.quarantined"
+        )
     rule = state.rules.active.get(target)
     if rule is not None and rule.action == "allow" and _needs_four_eyes(state, target):
         return _propose(state, target, replace(rule, by=key.kid, reason=reason), HELD_LIFT, now)
@@ -201,9 +216,13 @@ def _approve(state, target, event, approver, wanted: bytes, now: int):
         return None
     lifetime = min(proposed.expires_ms - proposed.made_ms, state.parameters["requested_ttl_max_ms"])
     cited, by = [*proposed.rests_on, event.id], (proposer or approver).kid
-    rule = replace(proposed, made_ms=now, expires_ms=now + lifetime, rests_on=cited, height=state.height, by=by)
+    rule = replace(
+        proposed, made_ms=now, expires_ms=now + lifetime, rests_on=cited, height=state.height, by=by
+    )
     rule.is_shareable &= not event.is_restricted()
-    refused = _make(state, target, rule, now) if proposer is None else _put(state, target, rule, has_room=True)
+    refused = (
+        _make(state, target, rule, now) if proposer is None else _put(state, target, rule, has_room=True)
+    )
     if refused is None:
         rules.end(key)
         state.reached["approvals"] += 1
@@ -221,11 +240,20 @@ def _read(event, verb: str, ttl_max: int):
         return None
     scope_fits = asked.scope in ("", ALL_TENANTS) or is_path(asked.scope)
     if verb in LIST_VERBS:
-        list_fits = is_short_name(asked.list) and len(asked.list) <= LIST_NAME_MAX and asked.scope != ALL_TENANTS
+        list_fits = (
+            is_short_name(asked.list) and len(asked.list) <= LIST_NAME_MAX and asked.scope != ALL_TENANTS
+        )
         is_bare = not (asked.priority or asked.reason or asked.action or asked.pending)
         return asked if scope_fits and list_fits and is_bare and asked.ttl_ms <= ttl_max else None
     reason_fits = text_is_clean(asked.reason, 1, REASON_MAX)
     ttl_fits = 1 <= asked.ttl_ms <= ttl_max if verb in ACTIONS else asked.ttl_ms == 0
     action_fits = asked.action == 0 if verb in ACTIONS else asked.action in ACTION_NAMES
-    fits = scope_fits and asked.priority <= PRIORITY_MAX and ttl_fits and reason_fits and action_fits and not asked.list
+    fits = (
+        scope_fits
+        and asked.priority <= PRIORITY_MAX
+        and ttl_fits
+        and reason_fits
+        and action_fits
+        and not asked.list
+    )
     return asked if fits and len(asked.pending) == (32 if verb == "approve" else 0) else None

@@ -80,7 +80,15 @@ class Rule:
     def row(self, key) -> list:
         """Returns the fields of the rule's row."""
         origin, _, list_name = key[2].partition("/")
-        what = key[:2], ORIGINS[origin], ACTIONS[self.action], self.scope, self.priority, self.made_ms, self.expires_ms
+        what = (
+            key[:2],
+            ORIGINS[origin],
+            ACTIONS[self.action],
+            self.scope,
+            self.priority,
+            self.made_ms,
+            self.expires_ms,
+        )
         why = self.reason.encode(), self.rests_on, self.by, self.height, self.cause
         return [*what, *why, list_name or None, self.is_shareable]
 
@@ -125,7 +133,9 @@ class Rules:
 
     def of_target(self, name, scope: str, action: str) -> list:
         """Returns the keys of a target's rules and pending rules, in the order of a lift."""
-        return sorted((key for key in self.all_keys() if key[:2] == name and key[3:5] == (scope, action)), key=row_key)
+        return sorted(
+            (key for key in self.all_keys() if key[:2] == name and key[3:5] == (scope, action)), key=row_key
+        )
 
     def in_quarantine(self, kid: bytes) -> bool:
         """Returns whether a key is in quarantine."""
@@ -133,7 +143,10 @@ class Rules:
 
     def requested(self, tenant: str) -> int:
         """Returns the number of a tenant's requested rules and pending rules, without kill switches."""
-        return sum(key[2] == REQUESTED and tenant_of(key[3]) == tenant and key[4] != SUSPEND for key in self.all_keys())
+        return sum(
+            key[2] == REQUESTED and tenant_of(key[3]) == tenant and key[4] != SUSPEND
+            for key in self.all_keys()
+        )
 
     def room(self, tenant: str, payer=None) -> list:
         """Returns (all, IPv6) for the automatic rules of a tenant or payer, and then for its automatic pending rules."""
@@ -146,7 +159,11 @@ class Rules:
 
     def listed(self, tenant: str, action: str) -> tuple:
         """Returns the number of a tenant's entries and pending entries with an action, and that of each list."""
-        keys = [key for key in self.all_keys() if is_entry(key) and (tenant_of(key[3]), key[4]) == (tenant, action)]
+        keys = [
+            key
+            for key in self.all_keys()
+            if is_entry(key) and (tenant_of(key[3]), key[4]) == (tenant, action)
+        ]
         return len(keys), Counter(key[2].partition("/")[2] for key in keys)
 
     def shared(self, tenant: str, is_pending: bool) -> tuple:
@@ -161,7 +178,9 @@ class Rules:
         is_pending = len(key) > 5
         if key[2] == SHARED:
             total, by_partner = self.shared(key[3], is_pending)
-            return total < rules_max and any(by_partner[partner] < _quarter(rules_max) for partner in cause.partners)
+            return total < rules_max and any(
+                by_partner[partner] < _quarter(rules_max) for partner in cause.partners
+            )
         limits = [rules_max, rules_max // 2] if family_of(key[:2]) == "ipv6" else [rules_max]
         used = zip(limits, self.room(key[3])[is_pending], self.room(key[3], cause.payer)[is_pending])
         return all(by_tenant < limit and by_payer < limit - limit // 4 for limit, by_tenant, by_payer in used)
@@ -173,7 +192,11 @@ class Rules:
     def lacks_room(self, key) -> bool:
         """Returns whether a rule has a new path, and its tenant has too many paths with rules."""
         scope, paths = key[3], self.paths(tenant_of(key[3]))
-        return "/" in scope and scope not in paths and len(paths) >= (PATHS_MAX // 2 if is_entry(key) else PATHS_MAX)
+        return (
+            "/" in scope
+            and scope not in paths
+            and len(paths) >= (PATHS_MAX // 2 if is_entry(key) else PATHS_MAX)
+        )
 
     def is_full(self, key, rules_max: int) -> bool:
         """Returns whether an operator's rule or a list's entry is new, and has no room."""
@@ -216,7 +239,9 @@ class Rules:
         self._audit(key, change)
         accused = self.keys.get(bytes.fromhex(key[1])) if key[0] == "producer" else None
         if accused is not None and accused.tenant == key[3]:
-            self.quarantined[accused.kid] = any(rule_key(key[:2], origin, *key[3:]) in self.active for origin in ORIGINS)
+            self.quarantined[accused.kid] = any(
+                rule_key(key[:2], origin, *key[3:]) in self.active for origin in ORIGINS
+            )
             self.reached["quarantines of keys"] += change == MADE
 
 

@@ -21,7 +21,9 @@ def settle(state, receiver: str, name, now: int) -> None:
         if key[2] != SHARED:
             continue
         cause = rules.rule(key).cause
-        rest = tuple(partner for partner in cause.partners if partner in times.get((cause.policy, cause.clause), {}))
+        rest = tuple(
+            partner for partner in cause.partners if partner in times.get((cause.policy, cause.clause), {})
+        )
         if rest == cause.partners:
             continue
         if key in rules.active and len(rest) >= cause.count:
@@ -36,7 +38,9 @@ def settle(state, receiver: str, name, now: int) -> None:
     for policy, clause in clauses:
         if state.policies.spares(receiver, name) or policy.never_block.covers(name):
             continue
-        offers = [(at_ms, partner) for partner, at_ms in times[policy.id, clause.name].items() if at_ms > lifted_ms]
+        offers = [
+            (at_ms, partner) for partner, at_ms in times[policy.id, clause.name].items() if at_ms > lifted_ms
+        ]
         run = _run(clause, sorted(offers))
         if run and run[-1][0] + clause.for_ms[0] > now:
             _ask(state, name, policy, clause, _rule_of(state, policy, clause, run, now), has_ended_rule, now)
@@ -46,7 +50,11 @@ def _counting(state, clause, receiver: str, name) -> dict:
     """Returns the time of each partner's offer that counts."""
     sharing = [partner for partner in clause.partners if receiver in state.policies.receivers(partner)]
     offers = {partner: state.offers.get(offer_key(partner, name)) for partner in sharing}
-    return {partner: offer.rule.made_ms for partner, offer in offers.items() if offer and receiver in offer.receivers}
+    return {
+        partner: offer.rule.made_ms
+        for partner, offer in offers.items()
+        if offer and receiver in offer.receivers
+    }
 
 
 def _run(clause, offers: list) -> list:
@@ -74,7 +82,9 @@ def _rule_of(state, policy, clause, run: list, now: int) -> Rule:
         partners=tuple(sorted(partner for _, partner in run)),
     )
     priority, ends_ms = state.parameters["automatic_priority"], run[-1][0] + clause.for_ms[0]
-    return Rule(policy.tenant, "deny", priority, now, ends_ms, [], "", state.height, cause=cause, is_shareable=False)
+    return Rule(
+        policy.tenant, "deny", priority, now, ends_ms, [], "", state.height, cause=cause, is_shareable=False
+    )
 
 
 def _ask(state, name, policy, clause, rule: Rule, has_ended_rule: bool, now: int) -> None:
@@ -82,9 +92,13 @@ def _ask(state, name, policy, clause, rule: Rule, has_ended_rule: bool, now: int
     stands = key in state.rules.active
     if policy.mode == SHADOW or clause.action == "propose":
         if not stands and pending_key(key, rule) not in state.rules.pending:
-            automatic.store(state, name, policy, rule, HELD_SHADOW if policy.mode == SHADOW else HELD_BY_POLICY, [], now)
+            automatic.store(
+                state, name, policy, rule, HELD_SHADOW if policy.mode == SHADOW else HELD_BY_POLICY, [], now
+            )
     elif has_ended_rule and not stands:
         automatic.store(state, name, policy, rule, None, [], now)
         state.reached["shared rules without a budget"] += 1
     else:
-        automatic.ask(state, name, policy, rule, None, sha256("/".join(rule.cause.partners).encode()).digest(), now)
+        automatic.ask(
+            state, name, policy, rule, None, sha256("/".join(rule.cause.partners).encode()).digest(), now
+        )

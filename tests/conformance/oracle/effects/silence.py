@@ -48,7 +48,9 @@ class Silence:
     def _expire_source(self, source) -> None:
         if source.deadline_ms <= self.now_ms:
             if source.reachability != ABSENT:
-                self.change(source, {HEALTHY: STALE, STALE: UNREACHABLE, UNREACHABLE: ABSENT}[source.reachability])
+                self.change(
+                    source, {HEALTHY: STALE, STALE: UNREACHABLE, UNREACHABLE: ABSENT}[source.reachability]
+                )
             rest_ms = (UNREACHABLE_PERIODS - STALE_PERIODS) * self._quiet_ms()
             source.deadline_ms = self.now_ms + (rest_ms if source.reachability == STALE else WEEK_MS)
             if source.reachability == ABSENT:
@@ -89,7 +91,9 @@ class Silence:
     def queue(self) -> list:
         """Returns the (time, path) of each queued deadline, ascending."""
         watched = self.agents | self.sources
-        return sorted((agent.queued_ms, path) for path, agent in watched.items() if agent.queued_ms is not None)
+        return sorted(
+            (agent.queued_ms, path) for path, agent in watched.items() if agent.queued_ms is not None
+        )
 
     def due_ms(self):
         """Returns the time by which the clock needs a block, or None."""

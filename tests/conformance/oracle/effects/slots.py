@@ -33,7 +33,9 @@ class Slots:
         return sorted(self.counts.items())
 
     def _recent(self, now: int) -> dict:
-        return {slot: count for slot, count in self.counts.items() if slot >= now // self.slot_ms - self.earlier}
+        return {
+            slot: count for slot, count in self.counts.items() if slot >= now // self.slot_ms - self.earlier
+        }
 
 
 def new_budget() -> Slots:

@@ -29,7 +29,14 @@ from .verdicts import VERDICTS, apply_verdict
 from .versions import Versions
 from .window import Windows
 
-RULES = ("Rule.Deny.v1", "Rule.Allow.v1", "Rule.Quarantine.v1", "Rule.Suspend.v1", "Rule.Lift.v1", "Rule.Approve.v1")
+RULES = (
+    "Rule.Deny.v1",
+    "Rule.Allow.v1",
+    "Rule.Quarantine.v1",
+    "Rule.Suspend.v1",
+    "Rule.Lift.v1",
+    "Rule.Approve.v1",
+)
 RULES += ("Rule.DenyList.v1", "Rule.AllowList.v1")
 TLP_GREEN = 2
 ROWS_PER_CHANGE = 2
@@ -83,7 +90,9 @@ class Event:
 class State:
     """The state of the effects."""
 
-    def __init__(self, parameters: dict, protected, keys, principals=(), chain=bytes(32), policies=(), versions=()):
+    def __init__(
+        self, parameters: dict, protected, keys, principals=(), chain=bytes(32), policies=(), versions=()
+    ):
         self.chain, self.height = chain, 0
         self.parameters = dict(parameters)
         self.keys = {key.kid: key for key in keys}
@@ -159,7 +168,9 @@ class State:
 
     def _delete_old_rows(self, tenant: str, most: int, now: int) -> None:
         own = [key for key in self.before if key[0] == tenant]
-        oldest = sorted((self.before[key].ages_from_ms, sha256(subject_key(key)).digest(), key) for key in own)
+        oldest = sorted(
+            (self.before[key].ages_from_ms, sha256(subject_key(key)).digest(), key) for key in own
+        )
         for at_ms, _, key in oldest[:most]:
             expired = now - at_ms >= HALVINGS * self.parameters["half_life_ms"]
             too_many = sum(other[0] == tenant for other in self.subjects) > self.parameters["scores_max"]
@@ -170,7 +181,9 @@ class State:
     def expiries(self) -> list:
         """Returns the time and the key of each rule, pending rule, marker, budget, offer and queued receiver."""
         rules = {row_key(key): rule for key, rule in (self.rules.active | self.rules.pending).items()}
-        rows = [(row.expires_ms, key) for key, row in (rules | self.markers | self.budgets | self.offers).items()]
+        rows = [
+            (row.expires_ms, key) for key, row in (rules | self.markers | self.budgets | self.offers).items()
+        ]
         return rows + [(at_ms, subject_key(key)) for at_ms, key in self.queued]
 
     def due_ms(self):
@@ -247,7 +260,11 @@ class State:
             return apply_finding(self, event, key, name, facts, now)
         if commands.is_expired(self, event, now):
             return "command.expired"
-        return apply_verdict(self, event, name, now) if word == "Verdict" else request(self, event, key, name, now)
+        return (
+            apply_verdict(self, event, name, now)
+            if word == "Verdict"
+            else request(self, event, key, name, now)
+        )
 
 
 def subject_key(key) -> bytes:

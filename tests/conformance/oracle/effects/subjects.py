@@ -43,7 +43,11 @@ def network(subject):
 
 def of_attacker(subject):
     """Returns the /64 of an address in 2000::/3 outside Teredo, and any other subject unchanged."""
-    if subject[0] == "ip" and contains(("cidr", "2000::/3"), subject) and not contains(("cidr", "2001::/32"), subject):
+    if (
+        subject[0] == "ip"
+        and contains(("cidr", "2000::/3"), subject)
+        and not contains(("cidr", "2001::/32"), subject)
+    ):
         return "cidr", str(network(subject).supernet(new_prefix=64))
     return subject
 

@@ -75,15 +75,29 @@ def read_genesis(plain):
         (take(one, "kind", str), take(one, "value", str)) for one in take_list(plain, "protected", dict)
     ]
     keys = [read_key(one) for one in take_list(plain, "keys", dict)]
-    principals = [(take(one, "name", str), *_grants_and_keys(one)) for one in take_list(plain, "principals", dict)]
-    validators = [take_bytes({"validators": one}, "validators", 32) for one in take(plain, "validators", list)]
+    principals = [
+        (take(one, "name", str), *_grants_and_keys(one)) for one in take_list(plain, "principals", dict)
+    ]
+    validators = [
+        take_bytes({"validators": one}, "validators", 32) for one in take(plain, "validators", list)
+    ]
     chain, policies = take_bytes(plain, "chain", 32), take_list(plain, "policies", str)
-    return parameters, protected, keys, principals, chain, policies, (take(plain, "protocol", int), validators)
+    return (
+        parameters,
+        protected,
+        keys,
+        principals,
+        chain,
+        policies,
+        (take(plain, "protocol", int), validators),
+    )
 
 
 def _grants_and_keys(plain):
     grants = tuple(map(_grant, take_list(plain, "grants", dict)))
-    return grants, tuple(take_bytes({"api_keys": one}, "api_keys", 32) for one in take(plain, "api_keys", list))
+    return grants, tuple(
+        take_bytes({"api_keys": one}, "api_keys", 32) for one in take(plain, "api_keys", list)
+    )
 
 
 def _grant(plain) -> Grant:
@@ -220,7 +234,10 @@ def _amend(key: Key, plain) -> None:
 def read_writes(plain) -> list:
     """Returns the exact keys and values that a height writes. None deletes a row."""
     return [
-        (take_bytes(write, "key"), None if take_optional(write, "value", str) is None else take_bytes(write, "value"))
+        (
+            take_bytes(write, "key"),
+            None if take_optional(write, "value", str) is None else take_bytes(write, "value"),
+        )
         for write in take_list(plain, "writes", dict)
     ]
 

@@ -81,4 +81,6 @@ class Tree:
         return self._derive(AUDIT_NONCE, (self.audit_size - 1).to_bytes(8, "big"))[:16]
 
     def _derive(self, purpose: int, name: bytes) -> bytes:
-        return digest(b"cybermesh/nonce/v1\0", bytes([purpose]), self.secret, self.height.to_bytes(8, "big"), name)
+        return digest(
+            b"cybermesh/nonce/v1\0", bytes([purpose]), self.secret, self.height.to_bytes(8, "big"), name
+        )

@@ -9,7 +9,11 @@ from .rules import BLOCKING, HELD_SHADOW, WITHOUT_CONDUCT
 from .scores import Subject
 
 EVENT_URN = re.compile(r"urn:cybermesh:event:([0-9a-f]{64})\Z")
-CONFIRM, REFUTE, FALSE_POSITIVE = VERDICTS = "Verdict.Confirm.v1", "Verdict.Refute.v1", "Verdict.FalsePositive.v1"
+CONFIRM, REFUTE, FALSE_POSITIVE = VERDICTS = (
+    "Verdict.Confirm.v1",
+    "Verdict.Refute.v1",
+    "Verdict.FalsePositive.v1",
+)
 
 
 def apply_verdict(state, event, name, now: int):
@@ -28,7 +32,9 @@ def _judge(state, event, name, judged: bytes, now: int):
     names = dict.fromkeys([name, site_of(name) or name])
     keys = [key for about in names for action in BLOCKING for key in rules.of_target(about, tenant, action)]
     citing = [key for key in keys if judged in rules.rule(key).cited()]
-    signers = [entry.kid for entry in state.subjects.get((tenant, *name), Subject()).entries if entry.event == judged]
+    signers = [
+        entry.kid for entry in state.subjects.get((tenant, *name), Subject()).entries if entry.event == judged
+    ]
     signers += [rules.rule(key).cited()[judged] for key in citing]
     offer = state.offers.get(offer_key(tenant, name))
     is_offered = offer is not None and judged in offer.rule.cited()
@@ -63,7 +69,9 @@ def take_back(state, key, now: int) -> None:
         withdraw(state, rule.scope, key[:2], now)
     if (rule.scope, *key[:2]) not in state.subjects:
         return
-    policy = next((found for found in state.policies.in_force(rule.scope) if found.id == rule.cause.policy), None)
+    policy = next(
+        (found for found in state.policies.in_force(rule.scope) if found.id == rule.cause.policy), None
+    )
     with state.edit(rule.scope, key[:2], now, is_change=True) as subject:
         for (is_own, revision, position, _), counter in subject.counters.items():
             if policy is None or (is_own, revision) != policy.revision_id():

@@ -43,13 +43,17 @@ def enrol(fixture, path=PATH, number=1) -> str:
 def acknowledge(fixture, path=PATH, age_ms=0, **changed) -> str:
     """Sends an acknowledgement of the first agent."""
     payload = encode(ENFORCEMENT, ENFORCEMENT.new(**{"chain": CHAIN} | changed))
-    return fixture.submit("a1", created_at_ms=fixture.now - age_ms, **fields(ENFORCED, key_list(1).kid(), path, payload))
+    return fixture.submit(
+        "a1", created_at_ms=fixture.now - age_ms, **fields(ENFORCED, key_list(1).kid(), path, payload)
+    )
 
 
 def enrolled(count=2):
     """Returns a fixture with a ticket for `acme/edge`, and one agent."""
     fixture = Fixture().at(0)
-    assert_equal(fixture.state.fleet.issue_ticket(TICKET, [1, 3], Ticket("acme/edge", count, T0 + DAY, False)), None)
+    assert_equal(
+        fixture.state.fleet.issue_ticket(TICKET, [1, 3], Ticket("acme/edge", count, T0 + DAY, False)), None
+    )
     assert_equal(enrol(fixture), "agent.applied")
     return fixture
 
@@ -65,7 +69,9 @@ def transitions(fixture, times) -> list:
 
 def each_refused_enrolment_has_its_code():
     fixture = enrolled()
-    refused = [enrol(fixture, path, 2) for path in ("acme/edge", "acme/edge-2/a", PATH, PATH + "/x", "acme/edge/")]
+    refused = [
+        enrol(fixture, path, 2) for path in ("acme/edge", "acme/edge-2/a", PATH, PATH + "/x", "acme/edge/")
+    ]
     assert_equal(refused, ["ticket.scope"] * 2 + ["agent.name_taken"] * 2 + ["agent.request"])
     assert_equal([enrol(fixture), enrol(fixture, "acme/edge/ab")], ["agent.repeated", "agent.key"])
     assert_equal(enrol(fixture, "acme/edge/ab", 2), "agent.applied")
@@ -120,7 +126,9 @@ def a_silent_source_is_forgotten_after_a_week():
     fixture = Fixture().at(0)
     report = fields(REPORT, b"", "web-1/sshd", encode(SOURCE_REPORT, SOURCE_REPORT.new(chain=CHAIN, read=1)))
     del report["producer"]
-    outcomes = [fixture.submit("a1", **report | {"entity_kind": kind}) for kind in ("agent", "source", "source")]
+    outcomes = [
+        fixture.submit("a1", **report | {"entity_kind": kind}) for kind in ("agent", "source", "source")
+    ]
     assert_equal(outcomes, ["agent.request", "agent.applied", "agent.repeated"])
     assert_equal(sum(key[0] == SOURCES for key in exact_rows(fixture.state)), 1)
     found = transitions(fixture, range(0, 8 * DAY, 30_000))
@@ -130,8 +138,16 @@ def a_silent_source_is_forgotten_after_a_week():
 
 def agent_trace(path: str) -> list:
     """Returns a trace with one ticket and one enrolment."""
-    ticket = {"kid": TICKET.hex(), "algorithms": [1, 3], "scope": "acme", "count": 1, "expires_at_ms": T0 + DAY}
-    plain = {name: value.hex() if isinstance(value, bytes) else value for name, value in enrolment(path, 1).items()}
+    ticket = {
+        "kid": TICKET.hex(),
+        "algorithms": [1, 3],
+        "scope": "acme",
+        "count": 1,
+        "expires_at_ms": T0 + DAY,
+    }
+    plain = {
+        name: value.hex() if isinstance(value, bytes) else value for name, value in enrolment(path, 1).items()
+    }
     items = [govern("issue_ticket", peers=True, **ticket), item(1, "a1", "agent.applied", **plain)]
     return sample_trace([(T0, items)])
 

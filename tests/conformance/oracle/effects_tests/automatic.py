@@ -23,7 +23,9 @@ def rule_of_the_score_cites_the_entries_and_the_strongest_pays():
     report(fixture, "a2", confidence=400)
     assert_equal(fixture.automatic(), None)
     report(fixture, "a2", confidence=500)
-    cause = Cause(("*", "test"), 1, "first", 1, False, 0, 1, (9_050, 2), False, 2, [kid("a2"), kid("a1")], kid("a1"))
+    cause = Cause(
+        ("*", "test"), 1, "first", 1, False, 0, 1, (9_050, 2), False, 2, [kid("a2"), kid("a1")], kid("a1")
+    )
     expected = Rule("acme", "deny", 100, T0, T0 + HOUR, [event_id(3), event_id(1)], "", cause=cause)
     assert_equal(fixture.automatic(), expected)
 
@@ -44,7 +46,9 @@ def second_offence_lasts_longer_and_has_the_current_priority():
 
 
 def doubted_events_count_apart_and_only_propose():
-    fixture = Fixture().with_policy("true", clause={"count": 2, "within": "1m"}, propose_if="producer.name == 'a2'")
+    fixture = Fixture().with_policy(
+        "true", clause={"count": 2, "within": "1m"}, propose_if="producer.name == 'a2'"
+    )
     report(fixture, "a1", "a2", "a2")
     assert_equal((fixture.automatic(), fixture.pending()), (None, {IP[1]: HELD_DOUBTED}))
     report(fixture, "a1")
@@ -53,16 +57,25 @@ def doubted_events_count_apart_and_only_propose():
 
 def each_key_has_a_budget_for_each_family():
     fixture = Fixture().with_policy("true", max_blocks=1)
-    for name, value in (("a1", "44.0.0.1"), ("a1", "64:ff9b::2c00:2"), ("a1", "2001:db8::1"), ("a2", "44.0.0.3")):
+    for name, value in (
+        ("a1", "44.0.0.1"),
+        ("a1", "64:ff9b::2c00:2"),
+        ("a1", "2001:db8::1"),
+        ("a2", "44.0.0.3"),
+    ):
         fixture.submit(name, ("ip", value))
-    assert_equal((len(fixture.state.rules.active), fixture.pending()), (3, {"64:ff9b::2c00:2": HELD_TOO_MANY}))
+    assert_equal(
+        (len(fixture.state.rules.active), fixture.pending()), (3, {"64:ff9b::2c00:2": HELD_TOO_MANY})
+    )
 
 
 def seventeenth_subject_of_a_site_proposes_its_whole_prefix():
     fixture = Fixture().with_policy("true")
     for number in range(17):
         fixture.submit("a1", ("cidr", f"2001:db8:4:{number}::/64"))
-    assert_equal((len(fixture.state.rules.active), fixture.pending()), (16, {"2001:db8:4::/48": HELD_CROWDED}))
+    assert_equal(
+        (len(fixture.state.rules.active), fixture.pending()), (16, {"2001:db8:4::/48": HELD_CROWDED})
+    )
 
 
 def one_payer_gets_three_quarters_of_the_room():

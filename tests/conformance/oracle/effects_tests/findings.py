@@ -113,7 +113,9 @@ def a_finding_deletes_two_subjects_that_are_14_half_lives_old():
 
 def a_score_above_the_limit_evicts_the_oldest_score_without_a_rule():
     fixture = Fixture(scores_max=3).with_policy("producer.name == 'a2'")
-    for later, (producer, name) in enumerate((("b1", "a"), ("a2", "b"), ("a1", "c"), ("a1", "d"), ("a1", "e"))):
+    for later, (producer, name) in enumerate(
+        (("b1", "a"), ("a2", "b"), ("a1", "c"), ("a1", "d"), ("a1", "e"))
+    ):
         fixture.at(later).submit(producer, ("user", name), confidence_bp=9_000)
         fixture.state.end_block(fixture.now)
     assert_equal(([key[2] for key in fixture.state.subjects], fixture.state.evicted), (list("abde"), 1))

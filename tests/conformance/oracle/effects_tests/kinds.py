@@ -51,7 +51,9 @@ def failed_key_check_consumes_no_seq():
     fixture.state.keys[kid("a1")].ended = True
     assert_equal(fixture.submit("a1", algorithms=[], tenant="bolt"), "authn.deny.revoked")
     fixture.state.keys[kid("a1")].ended = False
-    assert_equal(fixture.submit("a1", algorithms=[1], type="Rule.X.v1", tenant="bolt"), "authn.deny.demand_raised")
+    assert_equal(
+        fixture.submit("a1", algorithms=[1], type="Rule.X.v1", tenant="bolt"), "authn.deny.demand_raised"
+    )
     fixture.state.keys[kid("a1")].types = ["*"]
     assert_equal(fixture.submit("a1", type="Rule.X.v1", tenant="bolt"), "authz.deny.type")
     assert_equal(fixture.submit("a1", tenant="bolt"), "authz.deny.tenant")

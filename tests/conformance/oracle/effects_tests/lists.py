@@ -42,11 +42,20 @@ def only_its_own_list_removes_an_entry():
 
 def invalid_or_spared_entry_is_rejected():
     fixture = Fixture().with_policy(tenant="acme", never_block=[IP[1]])
-    for changed in ({"scope": "*"}, {"list": ""}, {"list": "x" * 33}, {"priority": 1}, {"reason": "x"}, {"action": 1}):
+    for changed in (
+        {"scope": "*"},
+        {"list": ""},
+        {"list": "x" * 33},
+        {"priority": 1},
+        {"reason": "x"},
+        {"action": 1},
+    ):
         assert_equal(entry(fixture, **changed), "rule.request")
     assert_equal(request_rule(fixture, "ops", list="feed"), "rule.request")
     assert_equal(entry(fixture, about=("user", "eve")), "rule.subject")
-    assert_equal([entry(fixture, scope="acme/edge"), entry(fixture, "AllowList")], ["rule.protected", APPLIED])
+    assert_equal(
+        [entry(fixture, scope="acme/edge"), entry(fixture, "AllowList")], ["rule.protected", APPLIED]
+    )
 
 
 def each_kind_of_list_has_its_own_room_and_32_names():

@@ -17,7 +17,9 @@ def sharing(count: int, action="block", **fields):
     fixture = Fixture(keys=[key("b2", tenant="cask")])
     for tenant in ("acme", "bolt"):
         fixture.with_policy("event.title == ''", tenant=tenant, share_with=["cask"])
-    clause = {"partners": ["acme", "bolt"], "count": count, "for": "4h"} | ({"within": "1h"} if count > 1 else {})
+    clause = {"partners": ["acme", "bolt"], "count": count, "for": "4h"} | (
+        {"within": "1h"} if count > 1 else {}
+    )
     return fixture.with_policy("true", action, clause, tenant="cask", **fields)
 
 
@@ -102,7 +104,9 @@ def partner_has_limited_offers_and_a_quarter_of_the_room():
     with patch("effects.offers.HOURLY_MAX", 3):
         for number in range(5):
             fixture.submit("a1", ("ip", f"198.51.100.{number}"))
-    assert_equal((len(fixture.state.offers), fixture.at(1).state.rules.shared("cask", False)), (3, (2, {"acme": 2})))
+    assert_equal(
+        (len(fixture.state.offers), fixture.at(1).state.rules.shared("cask", False)), (3, (2, {"acme": 2}))
+    )
 
 
 def overridden_rules_use_up_the_offers_of_their_key_only():

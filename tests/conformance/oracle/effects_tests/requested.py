@@ -34,7 +34,9 @@ def request_creates_a_rule_with_its_action():
     fixture = Fixture()
     for action_name, action in (("Deny", "deny"), ("Allow", "allow"), ("Quarantine", "quarantine")):
         assert_equal(request_rule(fixture, "ops", action_name, priority=1_000), "event.applied")
-        expected = Rule("acme", action, 1_000, T0, T0 + HOUR, [event_id(fixture.submitted)], "scan", by=kid("ops"))
+        expected = Rule(
+            "acme", action, 1_000, T0, T0 + HOUR, [event_id(fixture.submitted)], "scan", by=kid("ops")
+        )
         assert_equal(fixture.requested(action=action), expected)
 
 
@@ -105,7 +107,9 @@ def a_lift_names_an_action_and_no_time():
     request_rule(fixture, "ops")
     bad = ({"action": 0}, {"action": 5}, {"action": -1}, {"action": 1, "ttl_ms": 1})
     for fields in (*bad, {"action": 1, "reason": ""}):
-        assert_equal((fields, request_rule(fixture, "ops", "Lift", **{"ttl_ms": 0} | fields)), (fields, "rule.request"))
+        assert_equal(
+            (fields, request_rule(fixture, "ops", "Lift", **{"ttl_ms": 0} | fields)), (fields, "rule.request")
+        )
     assert_equal(lift(fixture, "ops", 2), "rule.unknown")
     assert_equal(lift(fixture, "ops", 3), "rule.unknown")
     assert_equal(lift(fixture, "ops", 1), "event.applied")

@@ -57,7 +57,9 @@ def a_revocation_creates_the_row_and_always_counts():
     rights = Rights()
     for count in (1, 2):
         rights.revoke_principal("user:sso/ann", T0)
-        assert_equal((rights.principal("user:sso/ann"), rights.revision), (Principal(count, (), (), T0), count))
+        assert_equal(
+            (rights.principal("user:sso/ann"), rights.revision), (Principal(count, (), (), T0), count)
+        )
 
 
 def inheritance_has_no_cycle_and_the_roles_have_a_limit():
@@ -65,5 +67,7 @@ def inheritance_has_no_cycle_and_the_roles_have_a_limit():
     assert_equal(rights.set_rights({"a": Role(0, 0, ("b",))}, {}), "governance.role_unknown")
     assert_equal(rights.set_rights({"a": Role(0, 0, ("b",)), "b": Role(0, 0, ("viewer",))}, {}), None)
     assert_equal(rights.set_rights({"viewer": Role(1, 0, ("a",))}, {}), "governance.role_cycle")
-    assert_equal(rights.set_rights({f"r{number}": Role() for number in range(247)}, {}), "governance.role_limit")
+    assert_equal(
+        rights.set_rights({f"r{number}": Role() for number in range(247)}, {}), "governance.role_limit"
+    )
     assert_equal(rights.set_rights({f"r{number}": Role() for number in range(246)}, {}), None)

@@ -89,7 +89,13 @@ def items() -> list:
     own = {"kid": kid("b2").hex()}
     amended = {"types": ["*"], "demand": "ed25519", "standing_bp": 2_500, "all_tenants": True}
     role = {"name": "hunter", "revision": 0, "permissions": 3, "inherits": ["viewer"]}
-    principal = {"name": "key:ci", "revision": 0, "grants": [GRANT], "api_keys": ["ab" * 32], "suspended": True}
+    principal = {
+        "name": "key:ci",
+        "revision": 0,
+        "grants": [GRANT],
+        "api_keys": ["ab" * 32],
+        "suspended": True,
+    }
     unregistered = item(7, "a1", "authn.deny.revoked", producer=OTHER_KID.hex())
     first = [item(1, "a1"), item(2, "a2"), item(3, "b1"), asked(4), item(5, "a1"), unregistered]
     second = [
@@ -125,8 +131,12 @@ def sample_trace(blocks=None) -> list:
         after = changed_rows(comparison.state, before)
         comparison.tree.begin_block([bytes.fromhex(one["signed"]) for one in content])
         writes = dict.fromkeys(comparison.tree.rows(SPACES)) | exact_rows(comparison.state)
-        tree = tree_line(comparison.tree, writes | {b"\x08acme\0stream": None if height == 3 else bytes([height])}, 2)
-        lines.append({"block": {"height": height, "now_ms": now, "items": content, "after": after, "tree": tree}})
+        tree = tree_line(
+            comparison.tree, writes | {b"\x08acme\0stream": None if height == 3 else bytes([height])}, 2
+        )
+        lines.append(
+            {"block": {"height": height, "now_ms": now, "items": content, "after": after, "tree": tree}}
+        )
     return lines
 
 

@@ -9,7 +9,9 @@ from .fixture import assert_equal
 def assert_normalized(kind: str, expected: dict) -> None:
     """Checks normalization. An expected string implies that the kind is unchanged."""
     for written, found in expected.items():
-        assert_equal((written, normalize(kind, written)), (written, (kind, found) if isinstance(found, str) else found))
+        assert_equal(
+            (written, normalize(kind, written)), (written, (kind, found) if isinstance(found, str) else found)
+        )
 
 
 def addresses_are_normalized():

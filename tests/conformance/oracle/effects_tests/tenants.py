@@ -24,7 +24,9 @@ def a_verdict_finds_only_the_findings_of_its_tenant():
     fixture = Fixture()
     fixture.submit("a1")
     verdict = {"type": "Verdict.Refute.v1", "resource": urn(1)}
-    assert_equal([fixture.submit(name, **verdict) for name in ("bob", "ana")], ["verdict.recorded", "event.applied"])
+    assert_equal(
+        [fixture.submit(name, **verdict) for name in ("bob", "ana")], ["verdict.recorded", "event.applied"]
+    )
 
 
 def another_tenant_cannot_quarantine_a_producer():

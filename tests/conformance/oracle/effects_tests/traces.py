@@ -45,7 +45,9 @@ def every_changed_value_is_compared():
             found = result_of(changed)
             assert not found.startswith("agree"), f"block {block}, {path}: {found}"
             columns |= {part for part in path if isinstance(part, str)}
-    assert_equal({"evicted", "due_ms", "rule_changes", "low", "used", "bitmap", "first", "last"} - columns, set())
+    assert_equal(
+        {"evicted", "due_ms", "rule_changes", "low", "used", "bitmap", "first", "last"} - columns, set()
+    )
     rights = {"revision", "permissions", "layer", "device", "api_keys", "issued_after_ms", "rights_revision"}
     assert_equal((rights | {"inherits", "suspended"}) - columns, set())
 
@@ -145,7 +147,9 @@ def missing_or_changed_row_disagrees_even_with_a_matching_root():
         for value in (None, "80"):
             lines, tree = sample_trace(), Tree(bytes(32))
             block = lines[1]["block"]
-            write = next(write for write in block["tree"]["writes"] if write["key"].startswith(f"{space:02x}"))
+            write = next(
+                write for write in block["tree"]["writes"] if write["key"].startswith(f"{space:02x}")
+            )
             write["value"] = value
             tree.write(read_writes(lines[0]["genesis"]["tree"]))
             tree.begin_block([bytes.fromhex(item["signed"]) for item in block["items"]])
@@ -176,7 +180,9 @@ def malformed_trace_is_unreadable():
     for name in ("network", "chain", "protected", "keys", "principals", "parameters", "policies", "tree"):
         lines = copy.deepcopy(good)
         del lines[0]["genesis"][name]
-        assert_equal((name, result_of(lines)[:10]), (name, "agree: 13 " if name == "network" else "unreadable"))
+        assert_equal(
+            (name, result_of(lines)[:10]), (name, "agree: 13 " if name == "network" else "unreadable")
+        )
 
 
 def a_key_of_all_tenants_is_refused():
