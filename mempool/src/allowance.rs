@@ -50,7 +50,8 @@ impl Allowances {
         now_ms: u64,
         items: &mut [CheckedItem],
     ) -> Result<(), ViewError> {
-        let (mut key_rows, mut usages) = (BTreeMap::new(), BTreeMap::new());
+        let mut key_rows = BTreeMap::new();
+        let mut usages = BTreeMap::new();
         for item in items {
             let Owner::Key(tenant, kid) = item.info().owner.clone() else { continue };
             let Some(in_force) = self.in_force(view, &tenant)? else { continue };
@@ -176,7 +177,8 @@ impl Undecided {
             return Ok(());
         };
         let holder = if kid.is_some() { "producer" } else { "tenant" };
-        let (amount, seconds) = (rate.amount, rate.period_ms / 1000);
+        let amount = rate.amount;
+        let seconds = rate.period_ms / 1000;
         let note = format!(
             "the {holder} has used up its quota of {amount} {unit} in {seconds} s (policy {} of {}); the event fits in \
              {wait_ms} ms",

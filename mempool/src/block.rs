@@ -101,7 +101,8 @@ struct BlockBuilder {
 
 impl BlockBuilder {
     fn offer(&mut self, id: BatchId, entry: &IndexEntry, shared: bool) {
-        let (author, size) = (entry.signed.author, Size::of_batch(entry.header()));
+        let author = entry.signed.author;
+        let size = Size::of_batch(entry.header());
         if self.names.contains(&id) {
             return;
         }

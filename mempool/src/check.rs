@@ -100,7 +100,8 @@ impl<'a> Checker<'a> {
     pub fn check_batch(&self, batch: Verified<Batch>) -> Result<CheckedBatch, CheckError> {
         let header = &batch.get().header;
         let mut view = self.view(header.reg, self.committee(header.epoch))?;
-        let (size, max) = (Size::of_batch(header), Size::batch_max(&self.rules.limits, view.validators));
+        let size = Size::of_batch(header);
+        let max = Size::batch_max(&self.rules.limits, view.validators);
         if !size.fits(max) {
             let note = format!(
                 "the batch has {} transactions and {} bytes; the limits are {} and {}",
@@ -128,7 +129,9 @@ impl<'a> Checker<'a> {
     /// `number` must exceed every batch number that this author has used.
     pub fn recheck(&self, draft: &BatchDraft, number: BatchSeq) -> Result<Rechecked, CheckError> {
         let mut view = self.view(draft.reg, self.committee(draft.epoch))?;
-        let (mut items, mut info, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+        let mut items = Vec::new();
+        let mut info = Vec::new();
+        let mut refused = Vec::new();
         for item in &draft.items {
             match view.recheck(item) {
                 Ok(current) => {
@@ -216,7 +219,8 @@ impl RegistryView<'_> {
     }
 
     fn check_chunk(&mut self, items: &[Item], purpose: Purpose) -> Vec<Result<ItemInfo, CheckError>> {
-        let (mut bundles, mut keys) = (Vec::new(), Vec::new());
+        let mut bundles = Vec::new();
+        let mut keys = Vec::new();
         let mut done = Vec::with_capacity(items.len());
         for item in items {
             done.push(match self.precheck(item, purpose) {
@@ -240,7 +244,8 @@ impl RegistryView<'_> {
     }
 
     fn precheck(&mut self, item: &Item, purpose: Purpose) -> Result<Prechecked, CheckError> {
-        let (kind, length) = (item.kind(), bytes(item.bytes().len()));
+        let kind = item.kind();
+        let length = bytes(item.bytes().len());
         let max = item_bytes_max(&self.checker.rules.limits);
         if length > max {
             return Err(refused(
@@ -260,7 +265,8 @@ impl RegistryView<'_> {
             }
             Item::Report(bytes) => {
                 let report = Received::<LogReport>::new(bytes.as_slice().to_vec()).decode()?;
-                let (author, epoch) = (report.untrusted().author, report.untrusted().statement.epoch);
+                let author = report.untrusted().author;
+                let epoch = report.untrusted().statement.epoch;
                 self.verify(report, epoch)?;
                 Ok(Prechecked::Done(self.system_info(item.identity()?, Owner::Validator(epoch, author))))
             }
@@ -306,13 +312,15 @@ impl RegistryView<'_> {
     }
 
     fn check_event_limits(&self, signed: &SignedEvent) -> Result<(), CheckError> {
-        let (field, version) = (signed.last_field(), self.protocol.version);
+        let field = signed.last_field();
+        let version = self.protocol.version;
         if field > self.protocol.event_field_max {
             let note = format!("protocol version {version} has no event field {field}");
             return Err(refused(Code::EventMalformed, note));
         }
 
-        let (length, max) = (bytes(signed.size()), u64::from(self.checker.rules.limits.event_bytes));
+        let length = bytes(signed.size());
+        let max = u64::from(self.checker.rules.limits.event_bytes);
         if length > max {
             return Err(refused(
                 Code::EventTooLarge,
@@ -323,12 +331,14 @@ impl RegistryView<'_> {
     }
 
     fn bundle_info(&mut self, bundle: &Bundle, key: &KnownKey) -> Result<ItemInfo, CheckError> {
-        let (mut lane, mut has_custody) = (Lane::Low, false);
+        let mut lane = Lane::Low;
+        let mut has_custody = false;
         for signed in bundle.events() {
             has_custody |= self.check_custody(signed).map_err(|error| at_event(error, signed))?;
             lane = lane.min(Lane::of(ItemKind::Event, signed.event().severity_id));
         }
-        let (tenant, kid) = (key.tenant.clone(), bundle.seal().producer());
+        let tenant = key.tenant.clone();
+        let kid = bundle.seal().producer();
         // Blocks without events still count as time, so deferred acknowledgements would make every agent unreachable.
         let (lane, owner) =
             if matches!(bundle.first().event().r#type.as_str(), AGENT_ENFORCED | SOURCE_REPORT) {

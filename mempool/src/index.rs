@@ -106,7 +106,8 @@ impl BatchIndex {
         checked: Option<&CheckedBatch>,
         status: Status,
     ) -> Option<Evidence> {
-        let (id, author) = (signed.statement.id(), signed.author);
+        let id = signed.statement.id();
+        let author = signed.author;
         if self.get(&id).is_some_and(|entry| entry.is_available() || status == Status::HeaderOnly) {
             return None;
         }
@@ -204,7 +205,8 @@ impl BatchIndex {
     pub(crate) fn enter(&mut self, epoch: Epoch) {
         self.pinned.clear();
         let old = self.batches.iter_mut().filter(|(_, entry)| entry.header().epoch < epoch);
-        let (mut header_only, mut gone) = (Vec::new(), Vec::new());
+        let mut header_only = Vec::new();
+        let mut gone = Vec::new();
         for (id, entry) in old {
             if entry.header().epoch.next() < epoch {
                 gone.push(*id);

@@ -73,7 +73,8 @@ impl ItemOutcome {
     /// Groups the outcomes of a block's transactions by the items of its batches.
     #[must_use]
     pub fn of_block<'a>(batches: impl IntoIterator<Item = &'a Batch>, decided: &[DecidedItem]) -> Vec<Self> {
-        let (mut outcomes, mut rest) = (Vec::new(), decided);
+        let mut outcomes = Vec::new();
+        let mut rest = decided;
         for item in batches.into_iter().flat_map(|batch| batch.items.iter()) {
             let Some(own @ [first, ..]) = rest.split_off(..item.transaction_count()) else { break };
             let codes = own.iter().filter_map(|decided| Code::from_number(decided.outcome)).collect();

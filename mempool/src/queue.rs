@@ -179,7 +179,8 @@ impl<K: Ord, V> Subqueue for BTreeMap<K, V> {
 impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
     /// Returns the subqueue of a key, creating it if necessary.
     pub(crate) fn entry(&mut self, key: &K) -> &mut V {
-        let (served_at, order) = (self.served_at, &mut self.order);
+        let served_at = self.served_at;
+        let order = &mut self.order;
         let (_, queue) = self.waiting.entry(key.clone()).or_insert_with(|| {
             order.insert((served_at, key.clone()));
             (served_at, V::default())

@@ -105,7 +105,8 @@ impl Quota {
     pub(crate) fn check(&self, max: u64, item: &CheckedItem) -> Result<(), Refusal> {
         self.undecided.check(item)?;
         self.check_count(item)?;
-        let (info, cost) = (item.info(), cost(item));
+        let info = item.info();
+        let cost = cost(item);
         // Acknowledgements leave half of the pool to the other system items.
         let max = if matches!(info.owner, Owner::Agent(..)) { max / 2 } else { max };
         let lane_limit = (max / 8).saturating_mul(info.lane.eighths());
@@ -157,7 +158,8 @@ impl Quota {
     }
 
     pub(crate) fn charge(&mut self, item: &CheckedItem) {
-        let (owner, cost) = (&item.info().owner, cost(item));
+        let owner = &item.info().owner;
+        let cost = cost(item);
         self.undecided.charge(item);
         add(&mut self.lanes, &item.lane(), cost);
         add(&mut self.owners, owner, cost);
@@ -170,7 +172,8 @@ impl Quota {
     }
 
     pub(crate) fn release(&mut self, item: &CheckedItem) {
-        let (owner, cost) = (&item.info().owner, cost(item));
+        let owner = &item.info().owner;
+        let cost = cost(item);
         self.undecided.release(item);
         subtract(&mut self.lanes, &item.lane(), cost);
         subtract(&mut self.owners, owner, cost);

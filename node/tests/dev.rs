@@ -39,7 +39,6 @@ use cybermesh_model::rows::CHUNK_SEQS;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_server::home::open_keys;
-use cybermesh_service::SetupError;
 use cybermesh_support::{TIMEOUT, Wait};
 use serde_json::Value;
 
@@ -71,7 +70,7 @@ impl Dev {
 
     /// Opens a key of acme, whose numbers begin at 1.
     fn producer(&self, file: &str) -> Producer {
-        let keys = open_keys::<SetupError>(&self.path(file), || panic!("the key is not encrypted")).unwrap();
+        let keys = open_keys(&self.path(file), || panic!("the key is not encrypted")).unwrap();
         Producer::new(keys, "cybermesh", "acme")
     }
 

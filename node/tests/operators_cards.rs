@@ -111,7 +111,7 @@ fn card_with_the_certificate_request_of_another_machine_is_refused() {
     let mut card = owners.card("node-4.card");
     card["tls_request"] = owners.card("node-1.card")["tls_request"].clone();
     let keys = cybermesh_server::home::open_keys(&owners.path("node-4/keys/validator.key"), || {
-        Ok::<_, cybermesh_service::SetupError>(String::new())
+        Ok::<_, cybermesh_service::Failure>(String::new())
     });
     let node: cybermesh_server::home::CardPlan = serde_json::from_value(card["node"].clone()).unwrap();
     let public: cybermesh_keys::PublicKeys = serde_json::from_value(card["keys"].clone()).unwrap();

@@ -230,7 +230,7 @@ fn encrypted_keys_open_with_the_passphrase_file_that_the_home_names() {
     assert!(home.member().is_none(), "the node is not a validator yet");
     fs::write(folder.path().join("passphrase"), "another passphrase\n").unwrap();
     let error = Home::open(&folder.path().join("new"), &[]).err().unwrap();
-    assert_eq!(error.refusal.code.name(), "key_file.passphrase");
+    assert_eq!(error.refusal_code().unwrap().name(), "key_file.passphrase");
     // The home was moved to its machine without the passphrase file.
     fs::remove_file(folder.path().join("passphrase")).unwrap();
     let printed = String::from_utf8(run(folder.path(), &["start", "--home", "new"], &[]).stderr).unwrap();
@@ -244,7 +244,7 @@ fn invalid_plan_leaves_no_files() {
     let error_code = |plan: ClusterPlan| {
         let error = make_cluster(&workspace, &plan).err().unwrap();
         assert!(!workspace.exists(), "{error}");
-        error.refusal.code.name()
+        error.refusal_code().unwrap().name()
     };
     assert_eq!(error_code(ClusterPlan::local(3, 7400)), "validator_set.size");
     let mut plan = ClusterPlan::local(4, 7400);

@@ -85,6 +85,14 @@ digest_newtype! {
 #[serde(try_from = "u16", into = "u16")]
 pub struct ValidatorIndex(u16);
 
+impl TimeUs {
+    /// Returns the whole milliseconds since 1970-01-01 UTC.
+    #[must_use]
+    pub const fn ms(self) -> u64 {
+        self.get() / 1000
+    }
+}
+
 impl ValidatorIndex {
     /// Creates an index, or returns `None` if the value is out of range.
     #[must_use]

@@ -112,8 +112,10 @@ impl Span {
     /// Returns the spans of both children, or `None` for a span of a single key.
     #[must_use]
     pub fn halves(&self) -> Option<(Self, Self)> {
-        let (mut left, mut right) = (*self, *self);
-        let (byte, bit) = (self.depth / 8, 0x80_u8 >> (self.depth % 8));
+        let mut left = *self;
+        let mut right = *self;
+        let byte = self.depth / 8;
+        let bit = 0x80_u8 >> (self.depth % 8);
         *left.high.get_mut(byte)? &= !bit;
         *right.low.get_mut(byte)? |= bit;
         left.depth = self.depth.saturating_add(1);
@@ -134,7 +136,8 @@ impl Reader<'_> {
     /// The recursion is at most 256 calls deep, and each call consumes one element of the proof.
     fn subtree(&mut self, span: Span) -> Result<Digest, Refusal> {
         let short = || Refusal::new(Code::StateProofForm, "an element of the proof is missing or misplaced");
-        let (from, to) = (&self.range.from, &self.range.to);
+        let from = &self.range.from;
+        let to = &self.range.to;
         if !span.overlaps(from, to) {
             return self.outside.next().copied().ok_or_else(short);
         }

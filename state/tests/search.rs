@@ -41,7 +41,7 @@ struct Event {
 fn events_of(blocks: &[TestBlock]) -> Vec<Event> {
     let mut events = Vec::new();
     for block in blocks {
-        let time_ms = block.header.time_us.get() / 1000;
+        let time_ms = block.header.time_us.ms();
         for (index, item) in (0..).zip(&block.applied.items) {
             let place = Place { position: ItemPosition { height: block.header.height, index }, time_ms };
             events.extend(item.search_keys.clone().map(|keys| Event { place, outcome: item.outcome, keys }));

@@ -105,7 +105,8 @@ impl Core {
             }
             // Certification may lag many views behind, so the old attestations that still count share one slot.
             Message::Attestation(attestation) => {
-                let (statement, author) = (&attestation.get().statement, attestation.get().author);
+                let statement = &attestation.get().statement;
+                let author = attestation.get().author;
                 let oldest = View::new(self.view().get().saturating_sub(VIEWS_APART));
                 let counts = !self.is_surplus_attestation(statement);
                 (

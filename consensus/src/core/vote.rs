@@ -247,7 +247,8 @@ impl Core {
 
     /// Counts a vote, and forms a QC from q equal votes.
     pub(super) fn count_vote(&mut self, vote: Vote) {
-        let (statement, author) = (vote.statement.clone(), vote.author);
+        let statement = vote.statement.clone();
+        let author = vote.author;
         match self.tally.vote(vote) {
             Counted::New => self.show_conflict(author, &statement),
             Counted::Known => return,

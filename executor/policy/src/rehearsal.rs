@@ -98,7 +98,8 @@ impl<'a> Rehearsal<'a> {
             self.until_compaction = COMPACTION_PERIOD_MIN.max(rows / 8);
         }
         self.until_compaction -= 1;
-        let (first_ms, title) = (event.created_at_ms, event.title.clone());
+        let first_ms = event.created_at_ms;
+        let title = event.title.clone();
         self.late += u64::from(first_ms < self.now_ms);
         self.now_ms = self.now_ms.max(first_ms);
         self.replay.advance(Height::new(self.events), first_ms)?;
@@ -133,7 +134,8 @@ impl<'a> Rehearsal<'a> {
 /// Returns the key of a producer with these groups and this standing, which may sign every type.
 #[must_use]
 pub fn producer_key(tenant: Text<64>, name: Text<64>, groups: Groups, standing_bp: u16) -> KeyRow {
-    let (types, reach) = (List::default(), Reach::OwnTenant);
+    let types = List::default();
+    let reach = Reach::OwnTenant;
     let terms = Terms { from: Height::ZERO, types, demand: Demand::Ed25519, standing_bp, reach, groups };
     KeyRow {
         role: Role::Producer,

@@ -146,7 +146,7 @@ impl<'a> WhatIf<'a> {
     /// Replays the next block. The caller also passes the empty blocks, because rules end in them.
     pub fn block(&mut self, decision: &Decision, items: &[TxLeaf]) -> Result<(), WhatIfError> {
         check_not_too_new(decision.protocol_version)?;
-        let now_ms = decision.time_us.get() / 1000;
+        let now_ms = decision.time_us.ms();
         for run in &mut self.runs {
             run.replay.advance(decision.height, now_ms)?;
         }

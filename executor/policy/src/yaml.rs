@@ -121,7 +121,8 @@ impl Yaml<'_> {
         let mut error = self.error(message);
         let text = self.text().unwrap_or_default().char_indices().take_while(|(index, _)| *index <= offset);
         let mut wanted = text.map(|(_, c)| c).filter(|c| !c.is_whitespace()).peekable();
-        let (mut line, mut column) = (error.line, error.column);
+        let mut line = error.line;
+        let mut column = error.column;
         for character in self.source.chars() {
             if wanted.next_if_eq(&character).is_some() {
                 (error.line, error.column) = (line, column);
@@ -148,7 +149,8 @@ impl Yaml<'_> {
 
     /// Returns the value that this word names.
     pub(crate) fn choice<'n, T: Copy>(&self, what: &str, all: &[T], name: fn(T) -> &'n str) -> Result<T> {
-        let (word, names) = (self.text()?, Vec::from_iter(all.iter().copied().map(name)));
+        let word = self.text()?;
+        let names = Vec::from_iter(all.iter().copied().map(name));
         let found = all.iter().copied().find(|value| name(*value) == word);
         found.ok_or_else(|| self.error(unknown(what, word, &names)))
     }
@@ -169,7 +171,8 @@ impl Yaml<'_> {
 
     /// Checks that a map has only the fields in `names`, which spaces separate, and each of them at most once.
     pub(crate) fn allow(&self, names: &str) -> Result<()> {
-        let (known, mut seen) = (Vec::from_iter(names.split_whitespace()), Vec::new());
+        let known = Vec::from_iter(names.split_whitespace());
+        let mut seen = Vec::new();
         for (key, _) in self.map()? {
             let name = key.choice("field", &known, |name| name)?;
             if seen.contains(&name) {

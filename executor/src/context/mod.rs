@@ -73,7 +73,8 @@ pub(crate) struct Producer {
 impl Producer {
     pub(crate) fn new(kid: Kid, row: &KeyRow, terms: &Terms) -> Self {
         let Terms { demand, standing_bp, reach, .. } = *terms;
-        let (tenant, owner) = (row.tenant.clone(), row.subject.clone());
+        let tenant = row.tenant.clone();
+        let owner = row.subject.clone();
         let conduct_key = keys::conduct(ProducerId { tenant: tenant.as_str(), kid });
         Self { kid, tenant, demand, standing_bp, reach, owner, conduct_key, groups: terms.groups.clone() }
     }
@@ -162,7 +163,7 @@ impl<'a> BlockContext<'a> {
             height: header.height,
             anchor: header.anchor_height,
             time_us: header.time_us,
-            now_ms: header.time_us.get() / 1000,
+            now_ms: header.time_us.ms(),
             ..Self::of_state(chain, signatures, state)?
         })
     }

@@ -279,7 +279,7 @@ pub(crate) fn reputation_record(
 /// Returns the outbound record for an audit leaf.
 pub(crate) fn audit_record(index: u64, leaf: &AuditLeaf) -> PendingRecord {
     let (kind, facts) = leaf.entry.facts();
-    let at_ms = leaf.time_us.get() / 1000;
+    let at_ms = leaf.time_us.ms();
     let value = pb::AuditRecord { index, leaf: encode_canonical(leaf), at_ms, kind: kind.into(), facts }
         .encode_to_vec();
     PendingRecord::Inline { topic: Topic::Audit, key: key("", ""), value }
@@ -301,7 +301,9 @@ pub(crate) fn number_leaves(
     parent: DecisionHash,
     events: &EventAt<'_, '_>,
 ) -> Result<NumberedLeaves, ViewError> {
-    let (chain, epoch, now_ms) = (ctx.chain, ctx.epoch, ctx.now_ms);
+    let chain = ctx.chain;
+    let epoch = ctx.epoch;
+    let now_ms = ctx.now_ms;
     let lost = || ViewError::Fault("an outbound record refers to an unknown item or partition".into());
     let mut heads = read_heads(chain, &mut ctx.state)?;
     let mut rows = Vec::with_capacity(ctx.records.len());

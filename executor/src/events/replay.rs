@@ -81,7 +81,8 @@ impl<'a> Replay<'a> {
     /// Applies an event in the current block. Returns its outcome, and the message if a policy denies it. A key acts
     /// with its terms of that height, or with the oldest terms that its row still has.
     pub fn event(&mut self, signed: &SignedEvent) -> Result<(Code, Option<String>), ViewError> {
-        let (kid, height) = (signed.producer(), self.ctx.height);
+        let kid = signed.producer();
+        let height = self.ctx.height;
         let producer = self.ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.and_then(|row| {
             let terms = row.terms.iter().rfind(|terms| terms.from <= height).or(row.terms.first())?;
             Some(Producer::new(kid, row, terms))

@@ -50,7 +50,8 @@ pub(crate) fn claim(
     key: &[u8],
     event: &BareEvent,
 ) -> Result<SeqClaim, ViewError> {
-    let (number, seq) = (event.event().stream, event.event().seq);
+    let number = event.event().stream;
+    let seq = event.event().seq;
     let place = ctx.state.place::<Stream>(key)?;
     let stream = match ctx.state.streams.take(place) {
         Some(stream) => stream,

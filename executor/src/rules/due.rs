@@ -52,7 +52,8 @@ fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
 
 /// Returns the time of the earliest entry, in ms.
 pub(crate) fn next(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewError> {
-    let (from, below) = (keys::due_from(ctx.settled_ms.saturating_add(1)), keys::below(Space::Due, None).1);
+    let from = keys::due_from(ctx.settled_ms.saturating_add(1));
+    let below = keys::below(Space::Due, None).1;
     let Some(key) = ctx.state.first::<Due>((&from, &below))? else { return Ok(None) };
     Ok(Some(ctx.state.get_required::<Due>(&key)?.at_ms))
 }

@@ -82,7 +82,8 @@ pub(crate) fn add(
 /// Publishes the changed scores that have left the band that consumers extrapolate.
 pub(crate) fn publish(ctx: &mut BlockContext<'_>) {
     let BlockContext { state, records, secret, parameters, height, now_ms, .. } = ctx;
-    let (now_ms, half_life) = (*now_ms, parameters.half_life_ms);
+    let now_ms = *now_ms;
+    let half_life = parameters.half_life_ms;
     let mut message = Reputation::default();
     state.subjects.for_each_changed(|key, row| {
         if !row.published.is_outdated(row.score(now_ms, parameters).bp, now_ms, half_life) {

@@ -111,8 +111,9 @@ fn part_of<V: Value>(
     let prove_to = |to| {
         let mut proof = RangeProof::default();
         trie.prove_range(Span::ALL, &from, &to, &mut proof);
-        let (shape, leaves, outside) =
-            (Blob::new(proof.shape)?, List::new(proof.leaves)?, List::new(proof.outside)?);
+        let shape = Blob::new(proof.shape)?;
+        let leaves = List::new(proof.leaves)?;
+        let outside = List::new(proof.outside)?;
         Some(StateRange { version: StateRange::VERSION, height, from, to, shape, leaves, outside })
     };
     let mut range = prove_to(to);

@@ -62,7 +62,8 @@ async fn write(bridge: &Bridge<'_>, progress: Option<watch::Sender<Progress>>) -
 
     while let Some(place) = place() {
         bridge.metrics.writer.set(1);
-        let (progress, lease) = (progress.clone(), lease.clone());
+        let progress = progress.clone();
+        let lease = lease.clone();
         let accept_gap = Arc::clone(&bridge.settings.accept_gap);
         let on_progress = move |place: &Committed| {
             accept_gap.store(false, Ordering::Relaxed);
@@ -140,7 +141,7 @@ async fn is_certified(cluster: &Cluster, position: Position) -> bool {
         // An older decision may come from nodes that are behind.
         if let Ok(newest) = source.newest().await
             && newest.height < position.height
-            && newest.time_us.get() / 1000 > read_at_ms
+            && newest.time_us.ms() > read_at_ms
         {
             return false;
         }

@@ -122,7 +122,9 @@ impl<S: Source> Reader<S> {
 
     /// Returns the heights of the next delivery.
     pub(crate) fn batch(&self) -> &[ProvenHeight] {
-        let (mut count, mut records, mut bytes) = (0, 0, 0);
+        let mut count = 0;
+        let mut records = 0;
+        let mut bytes = 0;
         for height in self.pending.iter().take(BATCH_HEIGHTS_MAX) {
             records += height.leaves.len();
             bytes += height.leaves.iter().map(|leaf| leaf.value.len() + leaf.event.len()).sum::<usize>();
@@ -187,8 +189,9 @@ impl<S: Source> Reader<S> {
             self.first = oldest;
             return Ok(());
         };
-        let (name, from, to) =
-            (self.name.as_str(), after.height.next().get(), oldest.get().saturating_sub(1));
+        let name = self.name.as_str();
+        let from = after.height.next().get();
+        let to = oldest.get().saturating_sub(1);
         if matches!(self.gap, Gap::Refused) {
             return Err(SinkError::Conflict(format!(
                 "no node keeps the heights {from} to {to}; add a node that keeps them, or give their records up \
@@ -203,7 +206,7 @@ impl<S: Source> Reader<S> {
 
 /// Returns the time of a decision in milliseconds.
 pub(crate) const fn time_ms(decision: &Decision) -> u64 {
-    decision.time_us.get() / 1000
+    decision.time_us.ms()
 }
 
 fn unavailable(error: &SourceError) -> SinkError {

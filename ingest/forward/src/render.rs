@@ -57,7 +57,8 @@ impl Origin<'_> {
 
     /// Returns the form in which a record outlasts its height, and from which [`render_again`] makes an envelope.
     pub(crate) fn dead_letter(&self, to: String, reason: String) -> DeadLetter {
-        let (key, record) = (STANDARD.encode(&self.leaf.key), self.json().to_string());
+        let key = STANDARD.encode(&self.leaf.key);
+        let record = self.json().to_string();
         let encrypted = encrypted_event(&self.leaf.event).map(|_| STANDARD.encode(&self.leaf.event));
         DeadLetter {
             id: self.id().to_string(),
@@ -118,7 +119,8 @@ pub(crate) fn render<'a>(
             let routed = route.open_and_apply(origin.json(), encrypted, &mut names, now_ms());
             match routed.map_err(|failure| SinkError::Unavailable(failure.to_string()))? {
                 Routed::Deliver { to, body } => {
-                    let (id, body) = (origin.id().to_string(), body.to_string());
+                    let id = origin.id().to_string();
+                    let body = body.to_string();
                     rendered.records.push(Record { id, to, key: leaf.key.clone(), body, traceparent: None });
                     rendered.origins.push(origin);
                 }

@@ -18,7 +18,8 @@ pub(crate) fn begin_spans(
     heights: &[ProvenHeight],
     mut rendered: Option<&mut Rendered<'_>>,
 ) -> Vec<Span> {
-    let (start_us, mut spans) = (now_us(), Vec::new());
+    let start_us = now_us();
+    let mut spans = Vec::new();
     for ProvenHeight { decision, leaves, commit, .. } in heights {
         // The records of a bridge carry the node's span `record`, which is the same from every bridge.
         if commit.is_some() || start_us.saturating_sub(decision.time_us.get()) > AGE_US_MAX {

@@ -178,10 +178,12 @@ impl<'de> Visitor<'de> for Selection<'_> {
 /// never moves the end of a string, so text cannot become structure.
 fn repaired(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
-    let (mut depth, mut in_string) = (0_usize, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
     let mut rest = text.chars();
     while let Some(character) = rest.next() {
-        let (length, was_too_deep) = (result.len(), depth > DEPTH_MAX);
+        let length = result.len();
+        let was_too_deep = depth > DEPTH_MAX;
         result.push(character);
         match character {
             '"' => in_string = !in_string,

@@ -65,7 +65,8 @@ impl BatchKeys {
         let missing = || Refusal::new(Code::ReaderNoKey, "the batch has no key for this event");
         let person = fields.name().map(|name| self.persons.get(name).ok_or_else(missing)).transpose()?;
         let pseudonym = person.map(|(secret, _)| secret.pseudonym());
-        let (is_secret, read_at_ms) = (fields.is_secret, fields.read_at_ms);
+        let is_secret = fields.is_secret;
+        let read_at_ms = fields.read_at_ms;
         let mut event = fields.into_event(pseudonym.as_deref())?;
         if is_secret {
             let (reader, signer) = self.reader.as_ref().ok_or_else(missing)?;
@@ -186,7 +187,9 @@ impl Encryptor {
         }
         let mut backoff = Backoff::default();
         loop {
-            let (encryptor, readers, names) = (self.clone(), Arc::clone(&state.readers), names.clone());
+            let encryptor = self.clone();
+            let readers = Arc::clone(&state.readers);
+            let names = names.clone();
             if let Ok(Ok(keys)) = blocking(move || encryptor.keys(&readers, &names)).await {
                 return keys;
             }
@@ -197,7 +200,8 @@ impl Encryptor {
 
     /// Returns a secret that no store keeps. Invented names must not stall detection, nor hide each other.
     fn unstored(&self, name: &str, now_ms: u64) -> Result<PersonSecret, Failure> {
-        let (source, count) = (self.source.as_str(), self.shared.unstored.with_label_values(&[&self.source]));
+        let source = self.source.as_str();
+        let count = self.shared.unstored.with_label_values(&[&self.source]);
         if count.get() == 0 {
             let note =
                 "the store of persons is full, so events of new names have no payload; raise persons_max";

@@ -119,7 +119,8 @@ impl Keys {
 
     /// Returns the encryptor of a source with this key, name and `encrypt_for`.
     pub(crate) fn encryptor(&self, key: &Key, source: &str, reader: Option<&str>) -> Encryptor {
-        let (signer, shared) = (Arc::clone(&key.signer), Arc::clone(&self.1));
+        let signer = Arc::clone(&key.signer);
+        let shared = Arc::clone(&self.1);
         Encryptor { source: source.to_owned(), reader: reader.map(str::to_owned), signer, shared }
     }
 

@@ -314,7 +314,8 @@ impl Mapping {
         if let Some(schema) = self.rules.schema.filter(|schema| *schema != event.schema_version) {
             let migrate = |record: &Value| {
                 let data = if document.is_data { record.get("data") } else { Some(record) };
-                let (data, labels) = (data.cloned().unwrap_or_default(), labels.clone());
+                let data = data.cloned().unwrap_or_default();
+                let labels = labels.clone();
                 let old = Versioned { version: event.schema_version, data, labels };
                 // The error quotes the type and the version, which may come from the record.
                 self.site.transforms.migrate(&event.r#type, old, schema).map_err(|error| {

@@ -118,7 +118,8 @@ impl PersonPaths {
 
     /// Returns the record with the pseudonym in the place of the person's name, and `anonymous` for another name.
     pub(crate) fn replaced(&self, original: &Value, pseudonym: &str) -> Value {
-        let (person, mut record) = (self.name(original), original.clone());
+        let person = self.name(original);
+        let mut record = original.clone();
         for PersonPath { pointer, .. } in &self.0 {
             if let Some(name) = original.pointer(pointer).and_then(name_of)
                 && let Some(value) = record.pointer_mut(pointer)

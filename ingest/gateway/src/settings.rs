@@ -187,7 +187,8 @@ impl SourceTable {
         if self.number >= NUMBER_MAX {
             return Err("`number` must be below 2^20".into());
         }
-        let (is_http, is_socket) = (self.http.is_some(), self.socket.is_some());
+        let is_http = self.http.is_some();
+        let is_socket = self.socket.is_some();
         let is_log = self.file.is_some() || self.journal.is_some();
         let selects = self.patterns.is_some() || self.when.is_some() || self.each.is_some();
         let fills = self.schema.is_some()
@@ -275,7 +276,8 @@ impl Settings {
         };
         for &(name, place) in sources {
             let preset = Preset::named(name).map_err(invalid)?;
-            let (number, person) = (preset.number, preset.rules().map_err(invalid)?.person);
+            let number = preset.number;
+            let person = preset.rules().map_err(invalid)?.person;
             let mut table = SourceTable { number, preset: Some(name.to_owned()), ..SourceTable::default() };
             table.person = person.filter(|_| options.pseudonyms);
             match (name, place) {
@@ -377,14 +379,17 @@ impl Settings {
         url: Option<&RedisUrl>,
     ) -> Result<Arc<Tally>, String> {
         table.check()?;
-        let (number, key, encrypt_for) = (table.number, table.key.take(), table.encrypt_for.take());
+        let number = table.number;
+        let key = table.key.take();
+        let encrypt_for = table.encrypt_for.take();
         let stream = number.saturating_mul(STREAMS_MAX);
         if table.socket.is_some() {
             let types = table.types.unwrap_or_else(|| vec!["*".to_owned()]);
             if types.is_empty() || !types.iter().all(|pattern| is_type_pattern(pattern)) {
                 return Err("`types` must list patterns such as Entity.Action.v1, Entity.* or *".into());
             }
-            let (group_access, counter) = (table.group_access.unwrap_or(false), table.counter);
+            let group_access = table.group_access.unwrap_or(false);
+            let counter = table.counter;
             let tally = Arc::new(Tally::new(&name));
             self.sockets.push(SocketSource {
                 path: name.into(),

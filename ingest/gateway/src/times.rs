@@ -79,7 +79,9 @@ fn on_date((year, month, day): (i32, u8, u8), text: &str, zone: &TimeZone, near_
     let clock = text.strip_suffix(suffix)?;
     let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, ""));
     let mut parts = clock.splitn(3, ':').map(|part| part.parse::<u8>().ok());
-    let (hour, minute, second) = (parts.next()??, parts.next()??, parts.next()??);
+    let hour = parts.next()??;
+    let minute = parts.next()??;
+    let second = parts.next()??;
     let ms: i64 = fraction.chars().chain(['0'; 3]).take(3).collect::<String>().parse().ok()?;
     let in_ms = |seconds: i64| seconds.checked_mul(1000)?.checked_add(ms);
     // Go writes the zone's name after the offset.

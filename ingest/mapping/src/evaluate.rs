@@ -83,7 +83,8 @@ impl<'a> Evaluation<'a> {
             }
             Node::Item => return not_null(Some(Cow::Borrowed(item))),
             Node::Index { of, key, is_optional } => {
-                let (of, key) = (self.value(of, item)?, self.value(key, item)?);
+                let of = self.value(of, item)?;
+                let key = self.value(key, item)?;
                 self.budget.read(&key)?;
                 return not_null(match of {
                     Cow::Borrowed(of) => index(of, &key, *is_optional)?.map(Cow::Borrowed),
@@ -110,7 +111,8 @@ impl<'a> Evaluation<'a> {
                 function.apply(&operand, self.scope.home_networks, &mut self.budget)?
             }
             Node::Binary(function, left, right) => {
-                let (left, right) = (self.value(left, item)?, self.value(right, item)?);
+                let left = self.value(left, item)?;
+                let right = self.value(right, item)?;
                 function.apply(&left, &right, &mut self.budget)?
             }
             Node::Matches(operand, pattern) => {
@@ -123,7 +125,8 @@ impl<'a> Evaluation<'a> {
                 self.decide(*decisive, list(&range)?.iter().map(|item| (&**test, item)))?.into()
             }
             Node::Collect { range, keep, entry } => {
-                let (range, mut entries) = (self.range(range)?, Vec::new());
+                let range = self.range(range)?;
+                let mut entries = Vec::new();
                 for item in list(&range)? {
                     if present(self.holds(keep, item))? == Some(true) {
                         entries.extend(self.entry(entry, item, false)?);

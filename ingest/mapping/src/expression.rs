@@ -57,7 +57,8 @@ impl Expression {
 impl Template {
     /// Compiles a text in which each `${…}` is an expression.
     pub fn parse(source: &str) -> Result<Self, MappingError> {
-        let (mut template, mut rest) = (Self::empty(source.into()), source);
+        let mut template = Self::empty(source.into());
+        let mut rest = source;
         while let Some((before, inside)) = rest.split_once("${") {
             let end = closing_brace(inside).ok_or_else(|| template.invalid("a `${` lacks its `}`".into()))?;
             if !before.is_empty() {
@@ -123,8 +124,8 @@ impl Template {
     }
 
     fn concatenate(&self, scope: &Scope<'_>) -> Result<String, Fault> {
-        let (mut evaluation, mut result) =
-            (Evaluation { scope: *scope, budget: Budget::FULL }, String::new());
+        let mut evaluation = Evaluation { scope: *scope, budget: Budget::FULL };
+        let mut result = String::new();
         for part in &self.parts {
             let value = evaluation.value(part, &Value::Null)?;
             let text = text(&value)?;

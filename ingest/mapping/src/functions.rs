@@ -144,7 +144,8 @@ impl Binary {
             (Self::Arithmetic(ints, doubles), ..) => arithmetic(left, right, ints, doubles)?,
             (Self::Text(holds), ..) => holds(string(left)?, string(right)?).into(),
             (Self::Split, ..) => {
-                let (separator, mut parts) = (string(right)?, Vec::new());
+                let separator = string(right)?;
+                let mut parts = Vec::new();
                 // Rust also finds an empty separator at both ends, and CEL does not.
                 for part in
                     string(left)?.split(separator).filter(|part| !part.is_empty() || !separator.is_empty())

@@ -43,7 +43,8 @@ impl Acknowledgement {
     }
 
     async fn outcome(&self, member: &Member) -> Result<Option<Outcome>, ClientError> {
-        let (path, ticket) = (&member.membership.path, &member.membership.ticket);
+        let path = &member.membership.path;
+        let ticket = &member.membership.ticket;
         let payload = self.enforcement.to_message(ticket.genesis).encode_to_vec();
         let event =
             agent_event(AGENT_ENFORCED, &ticket.network, member.key.kid(), path, self.signed_ms, payload);

@@ -96,7 +96,8 @@ impl Effective {
 
 /// Returns the differences of two ascending lists, ascending.
 pub fn changes(old: &[Block], new: &[Block]) -> Vec<Change> {
-    let (mut old, mut new) = (old.iter().peekable(), new.iter().peekable());
+    let mut old = old.iter().peekable();
+    let mut new = new.iter().peekable();
     let mut changes = Vec::new();
     while let Some(net) = old.peek().into_iter().chain(new.peek()).map(|block| block.0).min() {
         let [old, new] = [&mut old, &mut new].map(|list| Some(list.next_if(|block| block.0 == net)?.1));
@@ -147,7 +148,8 @@ pub fn flatten<'a>(
     now_ms: u64,
 ) -> Flattened {
     let mut claims: Vec<_> = never.nets.iter().map(|(net, what)| (*net, Claim::Never(what))).collect();
-    let (mut switches, mut others) = (Vec::new(), Vec::new());
+    let mut switches = Vec::new();
+    let mut others = Vec::new();
     for rule in rules {
         match rule.subject.net() {
             _ if rule.action == RuleAction::Suspend => switches.push(rule),
@@ -155,7 +157,8 @@ pub fn flatten<'a>(
             None => others.push(rule),
         }
     }
-    let (ranges, result) = (Vec::new(), Flattened::default());
+    let ranges = Vec::new();
+    let result = Flattened::default();
     let mut flattener = Flattener { path, now_ms, paused_until_ms, switches, ranges, result };
     flattener.add_subjects(others, never);
     flattener.sweep(claims);
@@ -202,7 +205,8 @@ impl<'a> Flattener<'a> {
             }
         }
 
-        let (mut blocked_domains, mut open) = (BTreeSet::<&str>::new(), Vec::new());
+        let mut blocked_domains = BTreeSet::<&str>::new();
+        let mut open = Vec::new();
         for (subject, mut rules) in by_subject {
             let name = if subject.kind() == Kind::Host { subject.value.as_str() } else { "" };
             rules.extend(domains_above(name).filter_map(|domain| by_domain.get(domain)).flatten().copied());

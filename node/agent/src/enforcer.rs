@@ -73,7 +73,9 @@ pub(crate) struct Enforcer {
 
 impl Enforcer {
     pub(crate) fn new(parts: Parts, node: usize) -> Self {
-        let (started, schedule, sending) = (Instant::now(), Schedule::default(), JoinSet::new());
+        let started = Instant::now();
+        let schedule = Schedule::default();
+        let sending = JoinSet::new();
         Self {
             parts,
             in_force: None,
@@ -156,7 +158,9 @@ impl Enforcer {
         self.failure_log.update(&applied.failures);
         let before = self.in_force.as_ref();
         if before.is_none_or(|before| before.set.changed_height != set.changed_height) {
-            let (height, rules, failures) = (set.height.get(), set.rules.len(), applied.failures.len());
+            let height = set.height.get();
+            let rules = set.rules.len();
+            let failures = applied.failures.len();
             tracing::info!(event = "agent_enforces", height, rules, failures);
         }
         if before.map_or(0, |before| before.paused_until_ms) != paused_until_ms {
@@ -200,7 +204,8 @@ impl Enforcer {
     /// Returns a statement whose rules have reached the files, which follow the other outputs with a delay. Under a
     /// stream of changes, that is the statement of the moment at which the acknowledgement became due.
     fn written(&mut self) -> Option<Enforcement> {
-        let (outputs, current) = (&self.parts.outputs, self.in_force.as_ref()?.enforcement());
+        let outputs = &self.parts.outputs;
+        let current = self.in_force.as_ref()?.enforcement();
         if outputs.has_written(outputs.changed_at()) {
             self.unwritten = None;
             return Some(current);

@@ -131,7 +131,8 @@ pub async fn enrol(
     let home = Home::create(home)?;
     let _lock = home.lock().await?;
     let mut member = Member::join(&home, ticket, Some(name), attributes)?;
-    let (mut refusals, mut backoff) = (Refusals::new(ticket.info.nodes.len()), Backoff::default());
+    let mut refusals = Refusals::new(ticket.info.nodes.len());
+    let mut backoff = Backoff::default();
     let deadline = Instant::now() + ENROL_TIMEOUT;
     for node in ticket.info.nodes.iter().enumerate().cycle() {
         let Err(error) = refusals.ask(&member.membership, node).await else { break };

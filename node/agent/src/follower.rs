@@ -124,7 +124,7 @@ impl Follower {
                 format!("the proof is for height {height}, but the agent has seen height {}", self.floor);
             return Err(Refusal::new(Code::NodeOldProof, note));
         }
-        let time_ms = decision.time_us.get() / 1000;
+        let time_ms = decision.time_us.ms();
         self.round = Some(Round { height, time_ms, state_root, complete: Vec::new(), open: None });
         Ok(())
     }
@@ -193,7 +193,8 @@ impl Follower {
     }
 
     fn accept(&mut self, round: Round) -> RuleSet {
-        let (mut rules_changed, mut peers_changed) = (false, false);
+        let mut rules_changed = false;
+        let mut peers_changed = false;
         for (held, update) in self.subtrees.iter_mut().zip(round.complete) {
             // Each tree has one subtree and a fixed salt, so equal trees have equal rows.
             if held.tree == update.tree {
@@ -247,7 +248,8 @@ impl Row {
 impl Subtree {
     /// Rebuilds the tree of the stored rows that belong to the subtree `id`.
     fn restore(id: Key, set: &RuleSet) -> Result<Self, Refusal> {
-        let (mut rows, mut writes) = (BTreeMap::new(), Writes::new());
+        let mut rows = BTreeMap::new();
+        let mut writes = Writes::new();
         let mut add = |key: Key, value: Vec<u8>, row: Row| {
             rows.insert(key_hash(&key), row);
             writes.push((key, Some(value)));
@@ -296,7 +298,8 @@ impl Update {
         } else {
             (held.tree.clone(), proven.1.saturating_add(held.rows.len() as u64 + PASSING_ROWS_MAX))
         };
-        let (id, changes) = (page.subtree.clone(), BTreeMap::new());
+        let id = page.subtree.clone();
+        let changes = BTreeMap::new();
         Ok(Self { id, full: page.full, proven, allowance, received: 0, tree, changes })
     }
 
@@ -322,7 +325,8 @@ impl Update {
             if !key.starts_with(&self.id) {
                 return Err(self.false_rows());
             }
-            let (hash, leaf) = (key_hash(&key), value.as_deref().map(value_hash));
+            let hash = key_hash(&key);
+            let leaf = value.as_deref().map(value_hash);
             let earlier = self.tree.value_hash(&self.id, &hash);
             if self.full && earlier.is_some() {
                 return Err(self.false_rows());
@@ -348,7 +352,8 @@ impl Update {
     }
 
     fn false_rows(&self) -> Refusal {
-        let (name, count) = (keys::describe_subtree(&self.id), self.proven.1);
+        let name = keys::describe_subtree(&self.id);
+        let count = self.proven.1;
         let note =
             format!("the {name} differ from the {count} proven rows: a row was dropped, added or altered");
         Refusal::new(Code::StateProofRoot, note)

@@ -84,7 +84,8 @@ impl HostCommand {
 
 /// Returns when the outputs have the pause, with their failures.
 async fn take_effect(home: &Home, membership: &Membership, until_ms: u64) -> Result<Vec<String>, Failure> {
-    let (deadline, mut backoff) = (Instant::now() + CONFIRM_TIMEOUT, Backoff::default());
+    let deadline = Instant::now() + CONFIRM_TIMEOUT;
+    let mut backoff = Backoff::default();
     loop {
         if let Some(_lock) = home.try_lock()? {
             return apply_alone(home, membership, until_ms).await;
@@ -139,7 +140,8 @@ fn failures_field(failures: Vec<String>) -> Option<(&'static str, String)> {
 
 fn status(home: &Home, membership: &Membership) -> Result<Report, Failure> {
     let is_running = home.try_lock()?.is_none();
-    let (status, now_ms) = (Status::read(home, membership.ticket.genesis), now_ms());
+    let status = Status::read(home, membership.ticket.genesis);
+    let now_ms = now_ms();
     let paused_until_ms = home.paused_until_ms(now_ms);
     let is_broken = is_running && status.has_broken_output;
     let state = match status.problem {

@@ -126,7 +126,8 @@ impl Link {
     pub(crate) async fn run(mut self, first: usize) -> Result<(), Failure> {
         let nodes = self.member.membership.ticket.nodes.clone();
         let fresh = Standing { rests_until: Instant::now(), next_rest: REST_MIN };
-        let (mut standings, mut backoff) = (vec![fresh; nodes.len()], Backoff::default());
+        let mut standings = vec![fresh; nodes.len()];
+        let mut backoff = Backoff::default();
         for (index, node) in nodes.iter().enumerate().cycle().skip(first) {
             if standings.iter().all(|standing| standing.rests_until > Instant::now()) {
                 backoff.wait().await;
@@ -137,7 +138,8 @@ impl Link {
             }
             let Err(error) = self.visit(index, node).await;
             self.leave(node, &error);
-            let (path, is_enrolled) = (&self.member.membership.path, self.member.membership.enrolled);
+            let path = &self.member.membership.path;
+            let is_enrolled = self.member.membership.enrolled;
             // An enrolled agent sends its enrolment only to a node that has answered `agent.unknown`.
             self.refusals
                 .check(path)
@@ -186,7 +188,8 @@ impl Link {
     }
 
     async fn open(&mut self, node: &TicketNode) -> Result<(Client, AgentStream), ClientError> {
-        let (channels, membership) = (self.member.log_in(&node.name)?, &self.member.membership);
+        let channels = self.member.log_in(&node.name)?;
+        let membership = &self.member.membership;
         let mut client = Client::connect(&channels, &node.endpoint(), membership.ticket.genesis).await?;
         client.remember(&self.epochs)?;
         let stream = client.agent_events(&membership.path, self.follower.restart()).await?;
@@ -243,7 +246,8 @@ impl Link {
         visit.deadline = Deadline::start();
         self.refusals = Refusals::new(self.member.membership.ticket.nodes.len());
         // An old proof is still no older than the agent's rules, so the agent takes it before it leaves.
-        let (height, freshness) = (set.height.get(), check_age(set.time_ms, now_ms()));
+        let height = set.height.get();
+        let freshness = check_age(set.time_ms, now_ms());
         self.metrics.connected.set(freshness.is_ok().into());
         self.followed.send_modify(|followed| {
             (followed.set, followed.node) = (Some(set), Some(visit.node.name.clone()));
@@ -277,7 +281,8 @@ impl Link {
 }
 
 fn check_age(proof_ms: u64, now_ms: u64) -> Result<(), Refusal> {
-    let (age_ms, ahead_ms) = (now_ms.saturating_sub(proof_ms), proof_ms.saturating_sub(now_ms));
+    let age_ms = now_ms.saturating_sub(proof_ms);
+    let ahead_ms = proof_ms.saturating_sub(now_ms);
     if age_ms > PROOF_AGE_MAX_MS {
         let note = format!("the newest proof is {} old", format_duration(age_ms));
         return Err(Refusal::new(Code::NodeOldProof, note));

@@ -174,7 +174,8 @@ fn sign_enrolment(
     }
     let attribute =
         |(name, value): &(String, String)| pb::Attribute { name: name.clone(), value: value.clone() };
-    let (info, signer) = (&ticket.info, ticket.key.kid());
+    let info = &ticket.info;
+    let signer = ticket.key.kid();
     let enrolment = pb::Enrolment {
         key_list: encode_canonical(key.key_list()),
         attributes: attributes.iter().map(attribute).collect(),

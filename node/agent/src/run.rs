@@ -49,7 +49,8 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
     args.outputs.check()?;
     let (home, _lock, member) = open(&args).await?;
     let membership = member.membership.clone();
-    let (path, ticket) = (&membership.path, &membership.ticket);
+    let path = &membership.path;
+    let ticket = &membership.ticket;
     tracing::info!(event = "agent_started", version = VERSION, %path, home = %home.path().display(), genesis = %ticket.genesis);
     let registry = Registry::new();
     let metrics = Metrics::register(&registry).map_err(|error| internal("the metrics", &error))?;
@@ -68,9 +69,12 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
     let set = restored.clone().unwrap_or_default();
     let epochs = home.epochs(ticket.epochs());
     let floor = status.height.max(epochs.ends.last().map_or(Height::ZERO, |end| end.height));
-    let (stored, status) = (watch::Sender::new(set.clone()), watch::Sender::new(status));
+    let stored = watch::Sender::new(set.clone());
+    let status = watch::Sender::new(status);
     let mut writers = JoinSet::new();
-    let (for_rules, for_status, owner) = (home.clone(), home.clone(), membership.clone());
+    let for_rules = home.clone();
+    let for_status = home.clone();
+    let owner = membership.clone();
     writers.spawn(keep_saved(stored.subscribe(), move |set| stored::write(&for_rules, &owner, set)));
     writers.spawn(keep_saved(status.subscribe(), move |status| for_status.write_json(STATUS, status)));
 

@@ -126,7 +126,9 @@ pub(crate) async fn keep_saved<T: Clone + Send + Sync + 'static>(
     save: impl Fn(&T) -> Result<(), Failure> + Clone + Send + 'static,
 ) {
     while values.changed().await.is_ok() {
-        let (value, save, began) = (values.borrow_and_update().clone(), save.clone(), Instant::now());
+        let value = values.borrow_and_update().clone();
+        let save = save.clone();
+        let began = Instant::now();
         match blocking(move || save(&value)).await.flatten() {
             Ok(()) => drop(timeout((began.elapsed() * 2).min(REST_MAX), std::future::pending::<()>()).await),
             Err(failure) => {

@@ -27,7 +27,9 @@ fn build_id() -> Option<u32> {
         file.read_exact_at(bytes.get_mut(..length)?, offset).ok()?;
         Some(u64::from_le_bytes(bytes))
     };
-    let (table, entry_bytes, entries) = (number(32, 8)?, number(54, 2)?, number(56, 2)?);
+    let table = number(32, 8)?;
+    let entry_bytes = number(54, 2)?;
+    let entries = number(56, 2)?;
     let segments = (0..entries).map(|index| table + index * entry_bytes);
     segments.filter(|segment| number(*segment, 4) == Some(PT_NOTE)).find_map(|segment| {
         let mut notes = vec![0; usize::try_from(number(segment + 32, 2)?).ok()?];

@@ -88,7 +88,8 @@ fn take_group(shared: &Shared, first: Submission) -> Vec<(Item, AdmissionReply)>
 fn check_items(shared: &Shared, items: &[Item], threads: usize) -> Vec<Result<CheckedItem, CheckError>> {
     let bytes: usize = items.iter().map(|item| item.bytes().len()).sum();
     let parts = (bytes / PART_BYTES_MIN).min(threads);
-    let (registry, reg) = (StateRegistry::new(shared), shared.certified_height());
+    let registry = StateRegistry::new(shared);
+    let reg = shared.certified_height();
     map_parts(parts, items, &|part| registry.checker().check_items(part.to_vec(), reg))
 }
 
@@ -106,7 +107,8 @@ fn check(
         }
         return Vec::new();
     }
-    let (chain, mut fresh) = (shared.genesis.chain(), FreshSeqs::default());
+    let chain = shared.genesis.chain();
+    let mut fresh = FreshSeqs::default();
     let results = check_items(shared, &items, threads);
     let mut admitted = Vec::new();
     for (checked, answer) in results.into_iter().zip(answers) {

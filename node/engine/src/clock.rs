@@ -18,7 +18,8 @@ pub(crate) fn monotonic() -> TimeUs {
 
 /// Converts times of [`monotonic`] to the wall clock.
 pub(crate) fn to_wall<'a>(times: impl Iterator<Item = &'a mut TimeUs>) {
-    let (wall, monotonic) = (now().get(), monotonic().get());
+    let wall = now().get();
+    let monotonic = monotonic().get();
     for time in times {
         *time = TimeUs::new(wall.saturating_sub(monotonic.saturating_sub(time.get())));
     }

@@ -412,7 +412,8 @@ impl ConsensusTask {
         let obstacle = self.readiness.obstacle(&self.shared, &self.core, &linked);
         let is_caught_up = obstacle.is_none() || self.readiness.follows_chain(&self.core);
         let needed = self.shared.needed_protocol.get().copied();
-        let (protocol, abstains) = (needed.unwrap_or(self.core.committee().protocol), self.core.abstains());
+        let protocol = needed.unwrap_or(self.core.committee().protocol);
+        let abstains = self.core.abstains();
         let metrics = &self.shared.metrics;
         metrics.protocol.set(protocol.into());
         let is_too_old = needed.is_some() || self.shared.snapshots_too_new.load(Ordering::Relaxed);

@@ -32,7 +32,8 @@ impl Counters {
 
     fn parse(machine: &str, process: &str, events: u64) -> Self {
         // The fields of the machine are user, nice, system, idle, iowait, irq, softirq and steal.
-        let (all, idle) = (sum(machine, 1, 8), sum(machine, 4, 2));
+        let all = sum(machine, 1, 8);
+        let idle = sum(machine, 4, 2);
         // The user and system time follow the name of the process, which may contain any character.
         let own = sum(process.rsplit(')').next().unwrap_or_default(), 11, 2);
         Self { all, busy: all.saturating_sub(idle), own, events }

@@ -60,7 +60,8 @@ impl Readiness {
         if core.has_wrong_clock() {
             return Some("the node's clock is far from the clocks of the other validators".into());
         }
-        let (reached, needed) = (reached(shared, core, linked), core.committee().set.q());
+        let reached = reached(shared, core, linked);
+        let needed = core.committee().set.q();
         if reached < needed {
             return Some(format!(
                 "the node reaches {reached} of the {needed} validators that a quorum needs, counting itself"
@@ -127,7 +128,8 @@ impl Readiness {
 
 /// Counts this node and the validators that it hears, on an open link or through others.
 fn reached(shared: &Shared, core: &Core, linked: &[[u8; 32]]) -> usize {
-    let (silent, relayed) = (core.silent(), core.relayed());
+    let silent = core.silent();
+    let relayed = core.relayed();
     let is_reached = |index: ValidatorIndex, validator: &Validator| {
         let is_linked = linked.contains(&validator.libp2p.0) && !silent.contains(index);
         validator.ed25519 == shared.key || is_linked || relayed.contains(index)

@@ -53,7 +53,9 @@ pub fn certified_on_disk(state: &StateReader, payload: &PayloadStore) -> Result<
 pub fn replay(chain: &Chain, state: &StateReader, payload: &PayloadStore) -> Result<Replayed, StateError> {
     let certified = certified_on_disk(state, payload)?;
     let mut before = Rewind::new(state);
-    let (mut blocks, mut transactions, mut differs) = (0, 0, None);
+    let mut blocks = 0;
+    let mut transactions = 0;
+    let mut differs = None;
     while transactions < TRANSACTIONS_MAX
         && let Some(height) = before.undo_block()?
         && height.get() + HEIGHTS_MAX > certified.get()

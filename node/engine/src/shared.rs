@@ -167,7 +167,8 @@ impl Shared {
 
     /// Returns the reason why this program can no longer follow the chain.
     pub(crate) fn upgrade_needed(&self) -> Option<String> {
-        let (version, supported) = (self.needed_protocol.get()?, Supported::by_this_program());
+        let version = self.needed_protocol.get()?;
+        let supported = Supported::by_this_program();
         Some(format!(
             "upgrade needed: the chain runs protocol version {version}, but this program supports {supported}; \
              install a newer release, and restart the node"

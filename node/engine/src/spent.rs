@@ -51,7 +51,7 @@ pub(crate) fn check(
     fresh: &mut FreshSeqs,
 ) -> Result<Spent, StateError> {
     // The time of the next block is not known yet.
-    let now_ms = clock::now().get() / 1000;
+    let now_ms = clock::now().ms();
     let (code, retry_after_ms) = match (item.agent_event(), item.item().bundle()) {
         (Some(signed), _) => {
             let rows = state.current();
@@ -137,7 +137,8 @@ fn bundle_outcome(
     now_ms: u64,
     fresh: &mut FreshSeqs,
 ) -> Result<(Option<Code>, Option<u64>), StateError> {
-    let (kid, first) = (bundle.seal().producer(), bundle.first().event());
+    let kid = bundle.seal().producer();
+    let first = bundle.first().event();
     let number = first.stream;
     if fresh.get(&(kid, number)).is_some_and(|top| first.seq > *top) {
         return Ok((None, None));
@@ -280,7 +281,7 @@ mod tests {
     fn full_window_admits_only_unused_numbers_of_its_bitmaps_until_the_wait_ends() {
         let mut node = TestNode::new();
         let Parameters { chunks_max, gap_ms, .. } = Parameters::default();
-        let passed_ms = clock::now().get() / 1000;
+        let passed_ms = clock::now().ms();
         let stream = Stream { top: 3072, chunks: chunks_max + 1, passed_ms, ..Stream::default() };
         let mut chunk = Chunk::new(passed_ms, 0);
         chunk.set(1023);

@@ -27,7 +27,7 @@ fn admission_refuses_the_agent_events_that_a_block_would_refuse() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let [ticket, agent, late] = ["ticket", "agent", "late"].map(NamedSigner::validator);
-        let (genesis, now_ms) = (&cluster.genesis, now().get() / 1000);
+        let (genesis, now_ms) = (&cluster.genesis, now().ms());
         decided(
             &cluster,
             cluster.govern(issue_ticket(ticket.key_list(), "acme", 1, 2 * now_ms, false)).await,

@@ -103,8 +103,7 @@ fn resubmitted_decided_items_are_known_and_not_ordered_again() {
 #[test]
 fn each_event_of_overlapping_bundles_gets_its_outcome_and_takes_effect_once() {
     run(async |cluster| {
-        let event =
-            |seq| Event { created_at_ms: now().get() / 1000, ..events::anomaly(&cluster.producer, seq) };
+        let event = |seq| Event { created_at_ms: now().ms(), ..events::anomaly(&cluster.producer, seq) };
         let all: Vec<_> = (1..=9).map(event).collect();
         let engine = cluster.node(3).handle();
         let mut blocks = engine.outcomes();
@@ -143,7 +142,7 @@ fn scores_above_the_limit_are_counted_as_evicted() {
         cluster.until(3, |_| node.state.has_final_outcome(&id).unwrap()).await;
         for seq in 1..=3 {
             let mut event = events::anomaly(&cluster.producer, seq);
-            (event.entity_value, event.created_at_ms) = (format!("198.51.100.{seq}"), now().get() / 1000);
+            (event.entity_value, event.created_at_ms) = (format!("198.51.100.{seq}"), now().ms());
             let event = events::signed(&event, &cluster.producer);
             let id = node.submit(CLIENT, ItemKind::Event, event).await.unwrap().id;
             cluster.until(3, |_| node.state.has_final_outcome(&id).unwrap()).await;

@@ -15,7 +15,7 @@ use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{ChainId, Code};
 use cybermesh_server::home::{Cluster, ClusterPlan, CreatedNode, NodePlan, ProducerPlan, make_cluster};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::tls::TlsSettings;
 
 use crate::bridge::LocalBridge;
@@ -82,17 +82,15 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Creates the homes of a cluster without starting the nodes. `program` is the path of the `cybermesh`
     /// binary.
-    pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, SetupError> {
+    pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, Failure> {
         Self::new(folder, program, make_cluster(folder, plan)?)
     }
 
-    fn new(folder: &Path, program: &Path, cluster: Cluster) -> Result<Self, SetupError> {
+    fn new(folder: &Path, program: &Path, cluster: Cluster) -> Result<Self, Failure> {
         let Cluster { genesis, nodes, administrators, producers, client } = cluster;
         let certificate = client.as_ref().map(|client| TlsSettings::in_directory(&folder.join(client)));
-        let channels = Channels::new(certificate.as_ref()).map_err(|refusal| SetupError {
-            what: "the client certificate cannot be used".into(),
-            refusal,
-        })?;
+        let channels = Channels::new(certificate.as_ref())
+            .map_err(|refusal| Failure::caused("the client certificate cannot be used", refusal))?;
         let node = |created: CreatedNode| LocalNode {
             plan: created.node,
             home: created.home,
@@ -125,7 +123,7 @@ impl LocalCluster {
         genesis: TrustedGenesis,
         plan: ClusterPlan,
         broker: Option<&EmbeddedBroker>,
-    ) -> Result<Self, SetupError> {
+    ) -> Result<Self, Failure> {
         let administrators = (1..=plan.administrators.count)
             .map(|number| folder.join(format!("administrators/admin-{number}.key")))
             .collect();
@@ -138,7 +136,7 @@ impl LocalCluster {
         if let Some(broker) = broker {
             let topics = [inbound_topics(&cluster.genesis), outbound_topics(&cluster.genesis)].concat();
             broker.create(&topics).map_err(|error| {
-                SetupError::new(
+                Failure::setup(
                     Code::ConfigHome,
                     "cannot create topics on the embedded broker",
                     error.to_string(),
@@ -185,30 +183,31 @@ impl LocalCluster {
     }
 
     /// Starts a node unless it is running, and rewrites `endpoints.json`.
-    pub fn start(&mut self, index: usize) -> Result<(), SetupError> {
+    pub fn start(&mut self, index: usize) -> Result<(), Failure> {
         let Some(node) = self.nodes.get_mut(index) else { return Ok(()) };
         if node.child.is_none() {
-            let started = node.spawn(&self.program).map_err(|error| SetupError::file(&node.home, &error))?;
+            let started =
+                node.spawn(&self.program).map_err(|error| Failure::home_file(&node.home, &error))?;
             node.child = Some(started);
             node.starts += 1;
         }
-        self.endpoints().write(&self.folder).map_err(|error| SetupError::file(&self.folder, &error))
+        self.endpoints().write(&self.folder).map_err(|error| Failure::home_file(&self.folder, &error))
     }
 
     /// Starts every node that is not running.
-    pub fn start_all(&mut self) -> Result<(), SetupError> {
+    pub fn start_all(&mut self) -> Result<(), Failure> {
         (0..self.nodes.len()).try_for_each(|index| self.start(index))
     }
 
     /// Starts a bridge unless it is running. The bridge knows all nodes that the cluster has at this moment.
-    pub fn start_bridge(&mut self, index: usize) -> Result<(), SetupError> {
+    pub fn start_bridge(&mut self, index: usize) -> Result<(), Failure> {
         let endpoints = Endpoints { producer: None, ..self.endpoints() };
         let Some(bridge) = self.bridges.get_mut(index) else { return Ok(()) };
-        bridge.start(&self.program, &endpoints).map_err(|error| SetupError::file(&bridge.home, &error))
+        bridge.start(&self.program, &endpoints).map_err(|error| Failure::home_file(&bridge.home, &error))
     }
 
     /// Starts every bridge that is not running. Bridges that start together need only one rebalance.
-    pub fn start_bridges(&mut self) -> Result<(), SetupError> {
+    pub fn start_bridges(&mut self) -> Result<(), Failure> {
         (0..self.bridges.len()).try_for_each(|index| self.start_bridge(index))
     }
 
@@ -261,7 +260,8 @@ impl LocalCluster {
     #[must_use]
     pub fn to_cluster(&self) -> cybermesh_client::Cluster {
         let Endpoints { nodes, brokers, .. } = self.endpoints();
-        let (folder, channels) = (self.folder.clone(), self.channels.clone());
+        let folder = self.folder.clone();
+        let channels = self.channels.clone();
         cybermesh_client::Cluster { chain: self.chain, folder, nodes, brokers, channels }
     }
 
@@ -337,9 +337,9 @@ pub fn private_tempdir() -> io::Result<tempfile::TempDir> {
 }
 
 /// Returns the path of the running binary.
-pub fn current_exe() -> Result<PathBuf, SetupError> {
+pub fn current_exe() -> Result<PathBuf, Failure> {
     std::env::current_exe().map_err(|error| {
-        SetupError::new(Code::ConfigHome, "cannot find the path of the running binary", error.to_string())
+        Failure::setup(Code::ConfigHome, "cannot find the path of the running binary", error.to_string())
     })
 }
 

@@ -90,7 +90,8 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
 
 /// Returns the line that Suricata would log now.
 fn alert(attacker: Ipv4Addr) -> String {
-    let (time, server) = (utc_from_ms(now_ms()), SERVER.ip());
+    let time = utc_from_ms(now_ms());
+    let server = SERVER.ip();
     format!(
         r#"{{"timestamp":"{time}","host":"fw-1","event_type":"alert","src_ip":"{attacker}","dest_ip":"{server}","proto":"TCP","app_proto":"http","alert":{{"signature":"ET EXPLOIT Log4j attempt","category":"Attempted Administrator Privilege Gain","severity":1}}}}"#
     )
@@ -99,7 +100,8 @@ fn alert(attacker: Ipv4Addr) -> String {
 /// Logs attacks until a rule blocks the attacker, and returns the rule's event. The gateway begins at the end of the
 /// log, so it misses an attack that precedes its start.
 async fn attack(cluster: &LocalCluster, client: &mut Client, attacker: Ipv4Addr) -> Result<ItemId, Failure> {
-    let (log, subject) = (cluster.folder.join(LOG), attacker.to_string());
+    let log = cluster.folder.join(LOG);
+    let subject = attacker.to_string();
     let mut last: Option<Instant> = None;
     until("a rule", async || {
         let rules =
@@ -150,7 +152,8 @@ async fn until<T>(
     what: &str,
     mut look: impl AsyncFnMut() -> Result<Option<T>, Failure>,
 ) -> Result<T, Failure> {
-    let (begin, mut ticker) = (Instant::now(), interval(POLL_INTERVAL));
+    let begin = Instant::now();
+    let mut ticker = interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while begin.elapsed() < TIMEOUT {
         ticker.tick().await;

@@ -34,7 +34,7 @@ use cybermesh_node_api::{AddressFilter, PeerList, peer_reply};
 use cybermesh_proto::Code;
 use cybermesh_service::host::check_host;
 use cybermesh_service::problem::Problem;
-use cybermesh_service::{SetupError, metrics};
+use cybermesh_service::{Failure, metrics};
 use prometheus::Registry;
 use prometheus::proto::MetricFamily;
 use serde_json::json;
@@ -55,10 +55,10 @@ pub struct Readiness {
 }
 
 /// Binds the admin address.
-pub async fn bind(listen: SocketAddr) -> Result<TcpListener, SetupError> {
+pub async fn bind(listen: SocketAddr) -> Result<TcpListener, Failure> {
     let taken = |error: io::Error| {
         let what = format!("admin.listen: cannot bind {listen}");
-        SetupError::new(Code::ConfigField, what, error.to_string())
+        Failure::setup(Code::ConfigField, what, error.to_string())
     };
     TcpListener::bind(listen).await.map_err(taken)
 }

@@ -16,7 +16,7 @@ use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::snapshot::SnapshotPiece;
 use cybermesh_proto::wire::{Wire as _, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Refusal};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_verify::{HeadVerifier, PureRust, VerifiedHead, VerifiedPart, WantedPart};
 use tempfile::{NamedTempFile, TempPath};
 
@@ -34,13 +34,13 @@ pub struct SnapshotFile {
 
 impl SnapshotFile {
     /// Opens a file, and verifies its genesis and its head against the trusted hash.
-    pub fn open(path: &Path, trusted: ChainId) -> Result<Self, SetupError> {
-        let file = File::open(path).map_err(|error| SetupError::file(path, &error))?;
+    pub fn open(path: &Path, trusted: ChainId) -> Result<Self, Failure> {
+        let file = File::open(path).map_err(|error| Failure::home_file(path, &error))?;
         Self::read(path, file, None, trusted)
     }
 
     /// Works like [`Self::open`] on an open file or a pipe, and writes all that it reads to `copy`.
-    pub fn read(path: &Path, file: File, copy: Option<File>, trusted: ChainId) -> Result<Self, SetupError> {
+    pub fn read(path: &Path, file: File, copy: Option<File>, trusted: ChainId) -> Result<Self, Failure> {
         let mut frames = Frames::open(path, file, copy)?;
         let genesis = frames.genesis(trusted)?;
         let mut verifier = HeadVerifier::new(&genesis);
@@ -68,7 +68,7 @@ impl SnapshotFile {
     }
 
     /// Returns the next part. `None` means that the whole file is verified.
-    pub fn next_part(&mut self) -> Result<Option<VerifiedPart>, SetupError> {
+    pub fn next_part(&mut self) -> Result<Option<VerifiedPart>, Failure> {
         let Some(wanted) = self.wanted.pop() else {
             let ends = self.frames.read_up_to(1)?.is_empty();
             return if ends { Ok(None) } else { Err(self.frames.damaged("bytes follow the last part")) };
@@ -96,7 +96,7 @@ struct Frames {
 }
 
 impl Frames {
-    fn open(path: &Path, file: File, copy: Option<File>) -> Result<Self, SetupError> {
+    fn open(path: &Path, file: File, copy: Option<File>) -> Result<Self, Failure> {
         let mut frames = Self { path: path.to_owned(), file: BufReader::new(file), copy };
         let start = frames.read_up_to(MAGIC.len())?;
         if start.is_empty() {
@@ -116,7 +116,7 @@ impl Frames {
         Ok(frames)
     }
 
-    fn genesis(&mut self, trusted: ChainId) -> Result<TrustedGenesis, SetupError> {
+    fn genesis(&mut self, trusted: ChainId) -> Result<TrustedGenesis, Failure> {
         let bytes = self.frame(Genesis::BYTES_MAX)?;
         let found =
             decode_canonical::<Genesis>(&bytes).map_err(|refusal| self.damaged(refusal.note))?.chain();
@@ -133,11 +133,11 @@ impl Frames {
         Err(self.refused(Code::SnapshotOtherChain, "is of another chain", note))
     }
 
-    fn piece(&mut self) -> Result<SnapshotPiece, SetupError> {
+    fn piece(&mut self) -> Result<SnapshotPiece, Failure> {
         decode_canonical(&self.frame(SnapshotPiece::BYTES_MAX)?).map_err(|refusal| self.damaged(refusal.note))
     }
 
-    fn frame(&mut self, bytes_max: usize) -> Result<Vec<u8>, SetupError> {
+    fn frame(&mut self, bytes_max: usize) -> Result<Vec<u8>, Failure> {
         let length = self.read_exactly(4)?.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
         if length > bytes_max {
             return Err(self.damaged(format!("an element claims {length} bytes, above its limit")));
@@ -145,7 +145,7 @@ impl Frames {
         self.read_exactly(length)
     }
 
-    fn read_exactly(&mut self, length: usize) -> Result<Vec<u8>, SetupError> {
+    fn read_exactly(&mut self, length: usize) -> Result<Vec<u8>, Failure> {
         let bytes = self.read_up_to(length)?;
         if bytes.len() < length {
             return Err(self.refused(Code::SnapshotDamaged, "is cut", "the file ends before its last part"));
@@ -153,23 +153,23 @@ impl Frames {
         Ok(bytes)
     }
 
-    fn read_up_to(&mut self, length: usize) -> Result<Vec<u8>, SetupError> {
+    fn read_up_to(&mut self, length: usize) -> Result<Vec<u8>, Failure> {
         let mut bytes = Vec::with_capacity(length);
         let read = self.file.by_ref().take(length as u64).read_to_end(&mut bytes);
-        read.map_err(|error| SetupError::file(&self.path, &error))?;
+        read.map_err(|error| Failure::home_file(&self.path, &error))?;
         if let Some(copy) = &mut self.copy {
             copy.write_all(&bytes)
-                .map_err(|error| SetupError::file(Path::new("the copy in the home"), &error))?;
+                .map_err(|error| Failure::home_file(Path::new("the copy in the home"), &error))?;
         }
         Ok(bytes)
     }
 
-    fn damaged(&self, note: impl Into<String>) -> SetupError {
+    fn damaged(&self, note: impl Into<String>) -> Failure {
         self.refused(Code::SnapshotDamaged, "is altered", note)
     }
 
-    fn refused(&self, code: Code, fault: &str, note: impl Into<String>) -> SetupError {
-        SetupError::new(code, format!("{} {fault}", self.path.display()), note)
+    fn refused(&self, code: Code, fault: &str, note: impl Into<String>) -> Failure {
+        Failure::setup(code, format!("{} {fault}", self.path.display()), note)
     }
 }
 

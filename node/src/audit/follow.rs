@@ -70,7 +70,7 @@ fn round(arguments: &Follow, is_first: bool) -> Result<Answer, Failure> {
     let mut report = block_on(follow(&arguments.dir, &cluster, &options, show_progress))?;
     let top = report.top.as_ref();
     let height = top.map_or(0, |top| top.height.get());
-    if top.is_some_and(|top| now_ms().abs_diff(top.time_us.get() / 1000) > AGE_MS_MAX) {
+    if top.is_some_and(|top| now_ms().abs_diff(top.time_us.ms()) > AGE_MS_MAX) {
         let what = "stalled: the newest decision is more than an hour away from this clock";
         report.alarm.get_or_insert(Failure::unhealthy(what, "check the cluster, and this machine's clock"));
     }

@@ -91,7 +91,7 @@ async fn read_reports(
     let collect = |_: u64, leaf: &AuditLeaf| {
         if let AuditEntry::NodeLog(report) = &leaf.entry {
             let log = LogState { size: report.size, root: report.root };
-            let found = LogReport { height: leaf.height, at_ms: leaf.time_us.get() / 1000, log };
+            let found = LogReport { height: leaf.height, at_ms: leaf.time_us.ms(), log };
             reports.entry(report.validator.to_string()).or_default().push(found);
         }
         Ok(())

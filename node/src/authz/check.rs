@@ -58,7 +58,8 @@ impl Check {
 
     /// Reads each needed row by its name, so that a node cannot hide a row.
     async fn table(&self, rights: &mut ProvenRights) -> Result<Table, Failure> {
-        let (mut roles, mut principals) = (BTreeMap::new(), BTreeMap::new());
+        let mut roles = BTreeMap::new();
+        let mut principals = BTreeMap::new();
         for name in std::iter::once(&self.principal).chain(&self.group) {
             let Some(row) = rights.principal(name).await? else { continue };
             let granted = row.grants.iter().map(|grant| grant.role.as_str().to_owned()).collect();

@@ -14,7 +14,7 @@ use cybermesh_server::home::{
     KeyProtection, PUBLIC, ProducerPlan, certify_card, combine_cards, install_chain, make_card,
     public_genesis,
 };
-use cybermesh_service::{Failure, SetupError};
+use cybermesh_service::Failure;
 use cybermesh_terminal::Answer;
 
 use super::init::{ChainArgs, NETWORK, check_brokers, endpoint, pairs};
@@ -216,7 +216,7 @@ fn public_keys(
     role: KeyRole,
     files: &mut BTreeMap<String, PathBuf>,
 ) -> Result<KeyList, Failure> {
-    let unusable = |error| SetupError::key(file, error);
+    let unusable = |error| Failure::key_file(file, error);
     let public = read_public_file(file).map_err(unusable)?;
     if public.role != role {
         let what = format!("{} has {} keys", file.display(), public.role.as_str());
@@ -227,9 +227,9 @@ fn public_keys(
     }
     if let Some(earlier) = files.insert(public.kid.clone(), file.to_owned()) {
         let refusal = Refusal::new(Code::KeyDuplicate, format!("{} has the same keys", earlier.display()));
-        return Err(unusable(refusal.into()).into());
+        return Err(unusable(refusal.into()));
     }
-    Ok(public.key_list().map_err(unusable)?)
+    public.key_list().map_err(unusable)
 }
 
 fn install(arguments: &Install) -> Result<Answer, Failure> {

@@ -93,7 +93,7 @@ impl DevFolder {
     /// Returns the cluster without starting it.
     pub(crate) fn cluster(&self, broker: Option<&EmbeddedBroker>) -> Result<LocalCluster, Failure> {
         let genesis = public_genesis(&self.path, parse_genesis(&self.stored.genesis)?)?;
-        Ok(LocalCluster::open(&self.path, genesis, self.stored.plan(), broker)?)
+        LocalCluster::open(&self.path, genesis, self.stored.plan(), broker)
     }
 
     /// Records that the first start is complete.

@@ -18,8 +18,8 @@ use cybermesh_local::{
 };
 use cybermesh_proto::Code;
 use cybermesh_server::run::{ExitReason, start};
+use cybermesh_service::Failure;
 use cybermesh_service::process::{blocking, runtime, shutdown_signal};
-use cybermesh_service::{Failure, SetupError};
 use cybermesh_terminal::Answer;
 use folder::{Bus, ChainOptions, DevFolder};
 use tokio::time::{MissedTickBehavior, interval};
@@ -97,11 +97,11 @@ pub(crate) fn node(arguments: &Start) -> Result<Answer, Failure> {
     runtime.shutdown_background();
     match ended? {
         ExitReason::Requested => Ok(Answer::new("stopped")),
-        ExitReason::Halted(why) => Err(SetupError::new(Code::NodeHalted, "the node has halted", why).into()),
-        ExitReason::JoinFailed(error) => Err(error.into()),
+        ExitReason::Halted(why) => Err(Failure::setup(Code::NodeHalted, "the node has halted", why)),
+        ExitReason::JoinFailed(error) => Err(error),
         ExitReason::Restart => {
             let note = format!("{}; start the node again", restart());
-            Err(SetupError::new(Code::NodeHalted, "the node cannot restart itself", note).into())
+            Err(Failure::setup(Code::NodeHalted, "the node cannot restart itself", note))
         }
     }
 }
@@ -162,7 +162,7 @@ fn broker(bus: Bus) -> Result<Option<EmbeddedBroker>, Failure> {
     }
     let started = EmbeddedBroker::start();
     let refused = |error: KafkaError| {
-        SetupError::new(Code::ConfigHome, "cannot start the embedded broker", error.to_string())
+        Failure::setup(Code::ConfigHome, "cannot start the embedded broker", error.to_string())
     };
     Ok(Some(started.map_err(refused)?))
 }
@@ -241,7 +241,7 @@ async fn show(cluster: &mut LocalCluster, folder: &mut DevFolder, arguments: &De
     if arguments.demo {
         demo_data::print_questions();
     }
-    Ok(supervise(cluster).await?)
+    supervise(cluster).await
 }
 
 /// Enrols the agent of a new chain, and prints with what the chain begins.
@@ -340,7 +340,7 @@ fn check_first_changes(cluster: &LocalCluster) -> Result<(), Failure> {
 async fn wait(
     cluster: &mut LocalCluster,
     awaited: impl AsyncFn(&LocalCluster) -> Option<String>,
-) -> Result<(), SetupError> {
+) -> Result<(), Failure> {
     let mut noted = Instant::now();
     let mut ticker = interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -356,7 +356,7 @@ async fn wait(
 }
 
 /// Restarts every node and every bridge that exits. The function returns only on an error.
-async fn supervise(cluster: &mut LocalCluster) -> Result<(), SetupError> {
+async fn supervise(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let mut ticker = interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
@@ -373,11 +373,11 @@ async fn supervise(cluster: &mut LocalCluster) -> Result<(), SetupError> {
     }
 }
 
-fn check_alive(cluster: &mut LocalCluster) -> Result<(), SetupError> {
+fn check_alive(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let Some((index, status)) = cluster.take_exited() else { return Ok(()) };
     let log_file = cluster.nodes.get(index).map(|node| node.log_file());
     let log_file = log_file.and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
     let last = log_file.lines().rev().take(4).collect::<Vec<_>>();
     let last = last.into_iter().rev().collect::<Vec<_>>().join("\n");
-    Err(SetupError::new(Code::NodeHalted, format!("node {} exited ({status})", index + 1), last))
+    Err(Failure::setup(Code::NodeHalted, format!("node {} exited ({status})", index + 1), last))
 }

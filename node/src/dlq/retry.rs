@@ -152,8 +152,10 @@ pub(crate) fn retry(arguments: &Retry) -> Result<Answer, Failure> {
 
 /// Retries the open dead letters. An event whose code can heal is watched, and retried again from its next dead letter.
 fn retry_all(queues: &Queues, retries: &mut Retries, within: Duration) -> Result<(), Failure> {
-    let (begun, mut pause) = (Instant::now(), PAUSE_MIN);
-    let (mut taken, mut watched) = (BTreeSet::new(), BTreeSet::new());
+    let begun = Instant::now();
+    let mut pause = PAUSE_MIN;
+    let mut taken = BTreeSet::new();
+    let mut watched = BTreeSet::new();
     let mut due = Duration::ZERO;
     loop {
         // A bridge refuses again at once, so the attempts are spread over the whole time.
@@ -206,7 +208,8 @@ fn retry_all(queues: &Queues, retries: &mut Retries, within: Duration) -> Result
 /// The node's reply needs no proof, because a duplicate event is harmless. Each distinct rejected event, and each
 /// dead letter of a file, goes to `take`, so that it is read only once.
 fn open_dead_letters(queues: &Queues, mut take: impl FnMut(DlqEntry)) -> Result<BTreeSet<String>, Failure> {
-    let (mut names, mut rejected) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut rejected = BTreeSet::new();
     let mut by_attempts: BTreeMap<_, BTreeMap<u32, (String, Vec<ItemId>)>> = BTreeMap::new();
     queues.for_each(|entry| match &entry.source {
         Source::Rejected(_) => {
@@ -215,7 +218,8 @@ fn open_dead_letters(queues: &Queues, mut take: impl FnMut(DlqEntry)) -> Result<
             }
         }
         Source::Record { record, .. } => {
-            let (attempts, events) = (attempts(record), entry.ids().collect());
+            let attempts = attempts(record);
+            let events = entry.ids().collect();
             by_attempts.entry(likeness(&entry)).or_default().insert(attempts, (entry.name, events));
         }
         Source::File { .. } => take(entry),

@@ -67,7 +67,8 @@ impl<'a> LineSigner<'a> {
             Box::new(File::open(input).map_err(unread)?)
         };
         let mut source = BufReader::with_capacity(READ_BYTES, source);
-        let (mut numbers, mut bad) = (1_u64.., 0_u64);
+        let mut numbers = 1_u64..;
+        let mut bad = 0_u64;
         while let lines @ [_, ..] = arrived_lines(&mut source).map_err(unread)?.as_slice() {
             let reader = reader()?;
             let mut own = OwnStream::lock(self.key_file).map_err(uncounted)?;

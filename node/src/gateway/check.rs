@@ -86,7 +86,8 @@ pub(crate) fn run(arguments: &Check) -> Result<Answer, Failure> {
     let failure =
         |error: WhatIfError| Failure::usage(error.to_string(), "check fewer policies, or a shorter log");
     let mut rehearsal = Rehearsal::new(&chain, policies, vec![key]).map_err(failure)?;
-    let (started_ms, mut shown) = (now_ms(), Instant::now());
+    let started_ms = now_ms();
+    let mut shown = Instant::now();
     while !survey.is_finished() {
         if let Some(event) = survey.step(started_ms)? {
             rehearsal.event(event).map_err(failure)?;
@@ -197,7 +198,8 @@ fn with_rulings(mut answer: Answer, rehearsal: &Rehearsal<'_>, limit: usize) -> 
     }
     let mut rows = Vec::new();
     for ((action, subject), ruling) in rehearsal.rulings.iter().take(limit) {
-        let (times, first) = (ruling.times.to_string(), utc_from_ms(ruling.first_ms));
+        let times = ruling.times.to_string();
+        let first = utc_from_ms(ruling.first_ms);
         rows.push(vec![
             (*action).into(),
             subject.clone(),

@@ -109,7 +109,8 @@ fn serve(arguments: &Gateway) -> Result<Answer, Failure> {
             .filter(|(_, key)| has_key(key))
             .map(|(preset, _)| preset.clone())
             .collect();
-        let (nodes, kid) = (arguments.nodes.clone(), keys.key_list().kid());
+        let nodes = arguments.nodes.clone();
+        let kid = keys.key_list().kid();
         // Silent nodes must not delay the start.
         std::thread::spawn(move || block_on(unheard::warn(&nodes, kid, presets)));
         Ok(KeySigner { keys, cluster: cluster.clone(), readers: Vec::new() })

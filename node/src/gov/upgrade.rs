@@ -55,14 +55,16 @@ impl Upgrade {
     async fn check(&self, client: &mut Client) -> Result<(Height, String), Failure> {
         let (decision, rows) = client.all_rows(keys::below(Space::Reported, None), 0).await?;
         client.follow_past(&decision).await?;
-        let (version, active) = (self.protocol, decision.next_protocol_version);
+        let version = self.protocol;
+        let active = decision.next_protocol_version;
         if version <= active {
             let what = format!("protocol version {active} is active already");
             return Err(refused(what, Code::GovernanceUpgradeOld, "only a higher version can follow".into()));
         }
         let ((own, _), peers) = (client.status().await?, client.peers().await?);
         let set = &client.light_client().committee().set;
-        let (mut lacking, mut away) = (Vec::new(), Vec::new());
+        let mut lacking = Vec::new();
+        let mut away = Vec::new();
         for validator in set.iter() {
             let key = keys::by_validator(Space::Reported, validator);
             let value = rows.iter().find(|row| row.key.as_slice() == key).and_then(|row| row.value.as_ref());
@@ -85,7 +87,8 @@ impl Upgrade {
                 _ => {}
             }
         }
-        let (supporting, needed) = (set.n() - lacking.len(), if self.force { set.q() } else { set.n() });
+        let supporting = set.n() - lacking.len();
+        let needed = if self.force { set.q() } else { set.n() };
         if supporting < needed {
             let what = format!("these validators lack protocol version {version}: {}", lacking.join(", "));
             let note = format!("{supporting} of {} validators support it, and {needed} must", set.n());

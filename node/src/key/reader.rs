@@ -165,7 +165,7 @@ fn list(tenant: &str, nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
     let (decision, readers) = block_on(cluster.query(async |mut client| client.readers(tenant).await))?;
     let row = |reader: &Reader| {
-        let left = Vec::from_iter(reader.periods_from(decision.time_us.get() / 1000));
+        let left = Vec::from_iter(reader.periods_from(decision.time_us.ms()));
         let until = left.last().map_or_else(|| "no key now".to_owned(), |last| utc_from_ms(last.until_ms));
         vec![reader.name.clone(), reader.revision.to_string(), left.len().to_string(), until]
     };

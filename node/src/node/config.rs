@@ -53,7 +53,7 @@ pub(crate) fn run(command: &Command) -> Result<Answer, Failure> {
 impl HomeFlags {
     /// Opens the home.
     pub(crate) fn open(&self) -> Result<Home, Failure> {
-        Ok(Home::open(self.home.folder()?, &self.settings()?)?)
+        Home::open(self.home.folder()?, &self.settings()?)
     }
 
     fn settings(&self) -> Result<Vec<(String, String)>, Failure> {

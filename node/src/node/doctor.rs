@@ -44,7 +44,7 @@ pub(crate) fn run(arguments: &Doctor) -> Result<Answer, Failure> {
 pub(crate) fn examine(folder: &Path) -> Answer {
     let results = match Home::open(folder, &[]) {
         Ok(home) => run_checks(&home),
-        Err(error) => vec![Check::failed("home", &error, error.refusal.code.remedy(), CHECK_HOME)],
+        Err(error) => vec![Check::failed("home", &error, error.next_step(), CHECK_HOME)],
     };
     answer(&results.into_iter().map(|result| result.at_home(folder)).collect::<Vec<_>>())
 }
@@ -87,7 +87,7 @@ fn check_stopped(home: &Home) -> Vec<Check> {
     }
     results.push(match home.check_stores() {
         Ok(()) => Check::passed("data", "the stores can be opened"),
-        Err(error) => Check::failed("data", &error, error.refusal.code.remedy(), "ls -l {home}/data"),
+        Err(error) => Check::failed("data", &error, error.next_step(), "ls -l {home}/data"),
     });
     results.extend(config.network.peers.0.iter().map(|(name, address)| check_peer(name, address)));
     results

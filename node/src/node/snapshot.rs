@@ -184,7 +184,7 @@ fn describe(headline: String, head: &VerifiedHead, rows: u64) -> Answer {
         .field("genesis", decision.chain.to_string())
         .field("as of", as_of(decision))
         .json_field("height", decision.height.get())
-        .json_field("time_ms", decision.time_us.get() / 1000)
+        .json_field("time_ms", decision.time_us.ms())
         .field_as("epoch", decision.epoch.to_string(), decision.epoch.get())
         .field("decision", decision.hash().to_string())
         .field("state root", decision.state_root.to_string())

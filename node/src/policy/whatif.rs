@@ -103,11 +103,13 @@ fn present(state: &mut State<'_>) -> Result<(Decision, Present), Error> {
 
 /// Returns the height after the newest one that is proven to be older than `since_ms`. Pruned heights prove nothing.
 async fn after_early_heights(cluster: &Cluster, since_ms: u64, last: u64) -> Result<u64, Failure> {
-    let (mut found, mut low, mut high) = (1, 1, last);
+    let mut found = 1;
+    let mut low = 1;
+    let mut high = last;
     while low <= high {
         let middle = low.midpoint(high);
         match cluster.query(async |mut client| Ok(client.block(middle, 0, 0).await?.decision)).await {
-            Ok(decision) if decision.time_us.get() / 1000 >= since_ms => high = middle - 1,
+            Ok(decision) if decision.time_us.ms() >= since_ms => high = middle - 1,
             Ok(_) => (found, low) = (middle + 1, middle + 1),
             Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => low = middle + 1,
             Err(failure) => return Err(failure),
@@ -125,7 +127,9 @@ async fn replay(
     last: &Decision,
 ) -> Result<Answer, Failure> {
     let mut source = HeightSource::new("whatif", &cluster.beginning_at(None), Detail::Items);
-    let (mut answer, mut is_cut, mut shown) = (None, false, Instant::now());
+    let mut answer = None;
+    let mut is_cut = false;
+    let mut shown = Instant::now();
     while next <= last.height {
         let heights = match source.read(next).await {
             Err(SourceError::Pruned { oldest }) if answer.is_none() => {
@@ -137,7 +141,8 @@ async fn replay(
             }
         };
         for height in heights.into_iter().take_while(|height| height.decision.height <= last.height) {
-            let (decision, time_ms) = (&height.decision, height.decision.time_us.get() / 1000);
+            let decision = &height.decision;
+            let time_ms = height.decision.time_us.ms();
             next = decision.height.next();
             if time_ms < since_ms {
                 is_cut = false;
@@ -153,7 +158,8 @@ async fn replay(
             whatif.block(decision, &items).map_err(failure)?;
             if shown.elapsed() >= PROGRESS_PERIOD && std::io::stderr().is_terminal() {
                 shown = Instant::now();
-                let (time, events) = (utc_from_ms(time_ms), plural(whatif.events, "event"));
+                let time = utc_from_ms(time_ms);
+                let events = plural(whatif.events, "event");
                 eprintln!("height {} of {}, {time}: {events}", decision.height, last.height);
             }
         }
@@ -175,7 +181,9 @@ fn failure(error: WhatIfError) -> Failure {
 fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
     let differences = whatif.differences();
     let mut rows = Vec::new();
-    let (mut blocks, mut pending, mut hits) = ([0; 2], [0; 2], 0);
+    let mut blocks = [0; 2];
+    let mut pending = [0; 2];
+    let mut hits = 0;
     for ([scope, kind, value], History { runs: [present, candidate], false_positives }) in &differences {
         let added = candidate.blocks_beyond(present);
         blocks[0] += added;

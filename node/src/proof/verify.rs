@@ -217,8 +217,7 @@ fn check_records(arguments: &Records) -> Result<Answer, Failure> {
     let mut events = 0_u64;
     let Totals { first, kept, made } = log.records(|decision, proven| {
         let Some(leaf) = &proven.leaf else { return Ok(()) };
-        let record =
-            pb::Record::new(decision.height, decision.time_us.get() / 1000, proven.index as u32, leaf);
+        let record = pb::Record::new(decision.height, decision.time_us.ms(), proven.index as u32, leaf);
         if arguments.print {
             write_out(&format!("{}\n", record.to_json()))?;
         }
@@ -334,7 +333,7 @@ fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
         .optional("item", verified.item)
         .field_as("height", verified.height.to_string(), verified.height.get())
         .field_as("position", format!("{} in its block", verified.index), verified.index.get())
-        .field_as("time", utc_from_ms(verified.time_us.get() / 1000), verified.time_us.get())
+        .field_as("time", utc_from_ms(verified.time_us.ms()), verified.time_us.get())
         .field_as("epoch", verified.epoch.to_string(), verified.epoch.get())
         .field("proven by", proven)
         .json_field("payload_left_out", verified.payload_left_out)

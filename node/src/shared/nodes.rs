@@ -182,7 +182,7 @@ impl NodeArgs {
 
 /// Describes the height of a proof, with its age.
 pub(crate) fn as_of(decision: &Decision) -> String {
-    height_and_age(decision.height.get(), decision.time_us.get() / 1000)
+    height_and_age(decision.height.get(), decision.time_us.ms())
 }
 
 fn height_and_age(height: u64, made_ms: u64) -> String {

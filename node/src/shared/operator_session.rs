@@ -73,7 +73,7 @@ impl Operator {
         };
         let mut client = cluster.client().await?;
         let producer = registered(&mut client, keys, &file, OPERATOR_STREAM).await?;
-        let chain_ms = parameters(&mut client, 0).await?.0.time_us.get() / 1000;
+        let chain_ms = parameters(&mut client, 0).await?.0.time_us.ms();
         Ok(OperatorSession { cluster, client, producer, chain_ms, within_s: self.within })
     }
 }
@@ -177,7 +177,7 @@ impl OperatorSession {
     ) -> Result<Option<pb::PendingRule>, Failure> {
         self.outcome_at_own_node(request.id).await?;
         let kid = self.producer.keys.key_list().kid();
-        let expires_ms = (request.verified.time_us.get() / 1000).saturating_add(DAY_MS);
+        let expires_ms = (request.verified.time_us.ms()).saturating_add(DAY_MS);
         let is_own = |pending: &pb::PendingRule| {
             pending::rule(pending).by == Some(kid.to_string()) && ms(pending.expires_at) == expires_ms
         };

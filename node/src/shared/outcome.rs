@@ -113,11 +113,14 @@ fn send_bundle(arguments: &Send, bundle: &Bundle) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     block_on(deliver(&cluster, ItemKind::Event, bundle.received().to_vec(), arguments.within))?;
     block_on(cluster.query(async |mut client| {
-        let (mut rows, mut applied) = (Vec::new(), 0_usize);
+        let mut rows = Vec::new();
+        let mut applied = 0_usize;
         for signed in bundle.events() {
-            let (id, seq) = (signed.id(), signed.event().seq);
+            let id = signed.id();
+            let seq = signed.event().seq;
             let proven = client.item(id, NEIGHBOUR_WAIT_MS).await?.ok_or_else(|| no_outcome(&client, id))?;
-            let (outcome, height) = (proven.verified.outcome, proven.verified.height);
+            let outcome = proven.verified.outcome;
+            let height = proven.verified.height;
             applied += usize::from(is_applied(outcome));
             rows.push(vec![seq.to_string(), outcome.to_string(), height.to_string(), id.to_string()]);
         }
@@ -348,7 +351,7 @@ pub(crate) fn describe(proven: &ProvenItem) -> Answer {
         .field("meaning", outcome.meaning())
         .field_as("height", verified.height.to_string(), verified.height.get())
         .field_as("position", format!("{} in its block", verified.index), verified.index.get())
-        .field_as("time", utc_from_ms(verified.time_us.get() / 1000), verified.time_us.get())
+        .field_as("time", utc_from_ms(verified.time_us.ms()), verified.time_us.get())
         .field("proven by", certificate);
     if let (Some(_), Some(redrive)) = (&proven.redriven, verified.item) {
         answer = answer.field("redrive", redrive.to_string());

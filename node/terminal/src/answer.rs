@@ -224,7 +224,8 @@ pub fn note_dev(folder: &Path) {
     let folder = printable(&folder.to_string_lossy());
     if IS_LOG.load(Ordering::Relaxed) {
         // The agent installs its logger only later.
-        let (time, part) = (utc_from_ms(now_ms()), module_path!());
+        let time = utc_from_ms(now_ms());
+        let part = module_path!();
         eprintln!(
             "{}",
             json!({"time": time, "level": "info", "part": part, "event": "dev_used", "folder": folder})
@@ -262,7 +263,7 @@ impl LogArgs {
             ));
         };
         IS_LOG.store(true, Ordering::Relaxed);
-        Ok(logs::start(&levels, LogFormat::Json)?)
+        logs::start(&levels, LogFormat::Json)
     }
 }
 

@@ -15,7 +15,6 @@ use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_server::home::{ProducerPlan, open_keys};
-use cybermesh_service::SetupError;
 use cybermesh_support::Wait;
 use futures::{StreamExt as _, stream};
 use tokio::sync::watch;
@@ -141,7 +140,7 @@ impl Flooder {
 #[tokio::test(flavor = "multi_thread")]
 async fn flood_of_one_principal_costs_less_than_100_mib_and_stops_no_other_client() {
     let cluster = start_cluster().await;
-    let keys = open_keys::<SetupError>(&cluster.producers[0], || panic!("the key is not encrypted")).unwrap();
+    let keys = open_keys(&cluster.producers[0], || panic!("the key is not encrypted")).unwrap();
     let mut producer = Producer::new(keys, "cybermesh", "acme");
     let address = format!("http://{}", cluster.nodes[0].plan.grpc);
     let flooder = Flooder { address, key: register(&cluster), start: watch::Sender::new(false) };

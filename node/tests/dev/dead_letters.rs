@@ -14,7 +14,6 @@ use cybermesh_proto::message::pb::control::v1::{ControlRecord, DeadLetter, Leaf}
 use cybermesh_proto::message::pb::event::v1::{self as pb, Event};
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_server::home::open_keys;
-use cybermesh_service::SetupError;
 use prost::Message as _;
 use serde_json::{Value, json};
 
@@ -136,8 +135,7 @@ fn dead_letters_are_migrated_retried_with_backoff_and_read_from_the_gateway() {
     std::fs::write(dev.path("gateway.toml"), GATEWAY).unwrap();
     let add = "policy add versions.yaml --key administrators/admin-1.key --key administrators/admin-2.key";
     dev.expect(add, "outcome", "governance.applied");
-    let keys =
-        open_keys::<SetupError>(&dev.path("producers/edge-1.key"), || panic!("the key is open")).unwrap();
+    let keys = open_keys(&dev.path("producers/edge-1.key"), || panic!("the key is open")).unwrap();
     let connection = Connection { bootstrap: dev.endpoints.brokers.join(","), ..Connection::default() };
     let (producer, sender) = (Producer::new(keys, "cybermesh", "acme"), Sender::new(&connection).unwrap());
     let mut scene = Scene { dev, producer, sender };
@@ -184,7 +182,7 @@ fn denied_events_are_migrated_through_two_versions(scene: &mut Scene) -> String 
 }
 
 fn every_view_of_a_migrated_event_names_the_operator(dev: &Dev, event: &str) {
-    let keys = open_keys::<SetupError>(&dev.path("ops.key"), || panic!("the key is open")).unwrap();
+    let keys = open_keys(&dev.path("ops.key"), || panic!("the key is open")).unwrap();
     let operator = keys.key_list().kid().to_string();
     let expected = (json!({ "operator": operator, "from_version": 1 }), json!({ "door": "vault-1" }));
     dev.line(&format!("receipt save {event} --out migrated.cmr"));

@@ -5,7 +5,6 @@ use std::net::TcpStream;
 
 use cybermesh_local::produce::Producer;
 use cybermesh_server::home::open_keys;
-use cybermesh_service::SetupError;
 use cybermesh_support::Wait;
 use serde_json::Value;
 
@@ -51,9 +50,7 @@ fn node_reports_its_checks_and_its_finality() {
     assert!(rows(&idle, "checks").all(|row| row["command"].is_null() == (row["state"] == "ok")), "{idle}");
     assert!(idle["current"]["finality_p50_ms"].is_null(), "system items are not events: {idle}");
 
-    let keys =
-        open_keys::<SetupError>(&dev.path("producers/edge-1.key"), || panic!("the key is not encrypted"))
-            .unwrap();
+    let keys = open_keys(&dev.path("producers/edge-1.key"), || panic!("the key is not encrypted")).unwrap();
     let mut producer = Producer::new(keys, "cybermesh", "acme");
     submit(&dev, &producer.sign(finding("198.51.100.1", 0)).unwrap());
     get_until(&dev, "/v1/health", |health| health["current"]["finality_p99_ms"].is_u64());

@@ -12,7 +12,7 @@ use cybermesh_proto::Code;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_server::home::Home;
 use cybermesh_server::snapshot::SnapshotFile;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use serde_json::Value;
 use tonic::transport::Channel;
 
@@ -115,7 +115,7 @@ async fn bad_files_are_refused_and_change_nothing() {
         assert_eq!(entries().collect::<BTreeSet<_>>(), before);
     }
 
-    let read = |bytes: &[u8]| -> Result<(), SetupError> {
+    let read = |bytes: &[u8]| -> Result<(), Failure> {
         fs::write(path("bad"), bytes).unwrap();
         let mut file = SnapshotFile::open(&path("bad"), node.chain_id())?;
         while file.next_part()?.is_some() {}
@@ -128,7 +128,7 @@ async fn bad_files_are_refused_and_change_nothing() {
     for position in (21..good.len()).step_by(good.len() / 200) {
         for bytes in [&good[..position], &flipped(position)] {
             assert_eq!(
-                read(bytes).map_err(|error| error.refusal.code),
+                read(bytes).map_err(|error| error.refusal_code().unwrap()),
                 Err(Code::SnapshotDamaged),
                 "{position}"
             );

@@ -102,7 +102,7 @@ impl Fuzzer {
     }
 
     fn time_ms(&self, height: u64) -> u64 {
-        (self.engine.genesis.genesis().time_us.get() / 1000).saturating_add(height.saturating_mul(1000))
+        (self.engine.genesis.genesis().time_us.ms()).saturating_add(height.saturating_mul(1000))
     }
 
     /// Returns a height at which a stream has a first message.

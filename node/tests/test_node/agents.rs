@@ -82,7 +82,7 @@ impl Node {
 
     /// Returns an acknowledgement of the certified height, dated like its block.
     pub fn acknowledgement(&self, agent: &Agent) -> Item {
-        let (statement, at_ms) = (enforcement(self.anchor.height), self.anchor.time_us.get() / 1000);
+        let (statement, at_ms) = (enforcement(self.anchor.height), self.anchor.time_us.ms());
         let event = acknowledgement(&self.genesis, agent.kid(), &agent.path, &statement, at_ms);
         ItemKind::Event.item(signed(&event, &agent.key)).unwrap()
     }

@@ -18,7 +18,7 @@ pub struct FirstLeaf {
 impl Client {
     /// Finds the oldest kept leaf from the time `since_ms` on, among the first `size` leaves of the chain's audit log.
     pub async fn first_audit_leaf(&mut self, size: u64, since_ms: u64) -> Result<FirstLeaf, ClientError> {
-        let is_early = |leaf: &AuditLeaf| leaf.time_us.get() / 1000 < since_ms;
+        let is_early = |leaf: &AuditLeaf| leaf.time_us.ms() < since_ms;
         let mut first = FirstLeaf::default();
         let mut high = size;
         while first.index < high {

@@ -41,7 +41,8 @@ impl BundleSize {
 
     /// Returns how many of the first events share a bundle.
     pub fn first_bundle<'a>(self, events: impl IntoIterator<Item = &'a UnsignedEvent>) -> usize {
-        let (mut count, mut bytes) = (0_usize, 0_usize);
+        let mut count = 0_usize;
+        let mut bytes = 0_usize;
         let mut previous: Option<&UnsignedEvent> = None;
         for event in events {
             bytes = bytes.saturating_add(event.bytes.len()).saturating_add(EVENT_OVERHEAD_BYTES);
@@ -160,8 +161,10 @@ pub(crate) mod tests {
 
     #[test]
     fn nonce_depends_on_the_secret_and_the_event_but_not_on_the_bundle() {
-        let (own, other) = (keys(1), keys(2));
-        let (small, large) = (events(&own, &[1, 1], 0), events(&own, &[1, 1], 1));
+        let own = keys(1);
+        let other = keys(2);
+        let small = events(&own, &[1, 1], 0);
+        let large = events(&own, &[1, 1], 1);
         let last_nonce = |keys: &KeySet, events: &[UnsignedEvent]| {
             let bytes =
                 draft_bundle(keys, events.iter().map(|event| event.bytes.clone())).assemble(Vec::new());

@@ -29,7 +29,8 @@ impl DenyClauses {
         if clauses.is_empty() {
             return Self::default();
         }
-        let (groups, standing_bp) = (terms.groups.clone(), terms.standing_bp);
+        let groups = terms.groups.clone();
+        let standing_bp = terms.standing_bp;
         let conditions: Vec<_> =
             clauses.iter().map(|(clause, _)| (&clause.condition, &clause.require)).collect();
         let inputs = format!("{conditions:?} {owner:?} {groups:?} {standing_bp}");

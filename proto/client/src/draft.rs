@@ -129,7 +129,8 @@ impl Draft {
         keys: &KeySet,
         rules: &DenyClauses,
     ) -> Result<Bundle, Failure> {
-        let (kid, count) = (keys.key_list().kid(), drafts.len());
+        let kid = keys.key_list().kid();
+        let count = drafts.len();
         let invalid = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
         let mut events = Vec::new();
         for (index, draft) in drafts.into_iter().enumerate() {

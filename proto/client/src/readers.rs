@@ -16,7 +16,7 @@ pub const DECISION_AGE_MS_MAX: u64 = 60_000;
 
 /// Refuses a decision that is too old for a producer.
 pub fn check_recent(decision: &Decision) -> Result<(), Failure> {
-    let age_ms = now_ms().saturating_sub(decision.time_us.get() / 1000);
+    let age_ms = now_ms().saturating_sub(decision.time_us.ms());
     if age_ms > DECISION_AGE_MS_MAX {
         let what = format!("the newest decision is {} old", format_duration(age_ms));
         return Err(Failure::unhealthy(what, "check the node, and this machine's clock"));

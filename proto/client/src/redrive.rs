@@ -126,7 +126,8 @@ pub async fn run(cluster: &Cluster, operator: &KeySet, candidates: &mut [Candida
     }
     candidates.sort_by_cached_key(Candidate::row_key);
     for group in candidates.chunks_mut(GROUP_MAX) {
-        let (until, mut backoff) = (Instant::now() + GROUP_TIMEOUT, Backoff::default());
+        let until = Instant::now() + GROUP_TIMEOUT;
+        let mut backoff = Backoff::default();
         for (round, node) in cluster.nodes.iter().cycle().enumerate() {
             let can_heal =
                 |candidate: &&mut Candidate| candidate.outcome.can_heal(round >= cluster.nodes.len());
@@ -193,7 +194,8 @@ async fn attempt(
             },
             Ok((_, Some(Err(error)))) => Outcome::Failed(error.clone()),
             Ok((id, None)) => {
-                let (node, cause) = (client.name().to_owned(), "has no outcome yet".to_owned());
+                let node = client.name().to_owned();
+                let cause = "has no outcome yet".to_owned();
                 Outcome::Failed(ClientError::Undecided { node, id, cause })
             }
             Err(outcome) => outcome,
@@ -328,7 +330,8 @@ async fn read_from(
     };
     let mut page = vec![pb::ProvenItem { leaf: encode_canonical(&receipt.leaf), path: steps(&receipt.path) }];
     loop {
-        let (before, mut next) = (wanted.len(), 0);
+        let before = wanted.len();
+        let mut next = 0;
         for pb::ProvenItem { leaf, path: tx_path } in page {
             let TxLeaf { index, outcome, item, .. } = client.check(decode_canonical(&leaf))?;
             next = index.get().saturating_add(1);

@@ -56,7 +56,8 @@ pub(crate) fn decryption_failed() -> KeyError {
 
 /// Returns scrypt parameters that cost 128 MiB and about a third of a second for each guess.
 fn parameters() -> Result<pbes2::Parameters, KeyError> {
-    let (mut salt, mut iv) = ([0; 16], [0; 16]);
+    let mut salt = [0; 16];
+    let mut iv = [0; 16];
     for part in [&mut salt, &mut iv] {
         getrandom::fill(part).map_err(|error| KeyError::Randomness(error.to_string()))?;
     }
@@ -70,7 +71,8 @@ fn parameters() -> Result<pbes2::Parameters, KeyError> {
 fn check_cost(encrypted: &EncryptedPrivateKeyInfoRef<'_>) -> Result<(), KeyError> {
     let scrypt = encrypted.encryption_algorithm.pbes2().and_then(|parameters| parameters.kdf.scrypt());
     let scrypt = scrypt.ok_or_else(|| KeyError::format("a key block does not use scrypt"))?;
-    let (cost, block) = (scrypt.cost_parameter, u64::from(scrypt.block_size));
+    let cost = scrypt.cost_parameter;
+    let block = u64::from(scrypt.block_size);
     let memory = cost.saturating_mul(128 * block.max(1));
     let sane = cost >= SCRYPT_COST_MIN
         && cost.is_power_of_two()

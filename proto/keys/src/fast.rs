@@ -100,7 +100,8 @@ fn encoded_key(level: MlDsa, key: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let length = |more: usize| u16::try_from(key.len() + more).map(u16::to_be_bytes).ok();
-    let (outer, inner) = (length(18)?, length(1)?);
+    let outer = length(18)?;
+    let inner = length(1)?;
     let mut encoded = vec![0x30, 0x82, outer[0], outer[1], 0x30, 0x0b, 0x06, 0x09];
     encoded.extend_from_slice(&[
         0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x03, arc, 0x03, 0x82, inner[0], inner[1], 0,

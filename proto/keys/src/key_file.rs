@@ -89,7 +89,8 @@ pub fn open_key_file(path: &Path, passphrase: &str) -> Result<KeySet, KeyError> 
 
 /// Encrypts the keys and returns the text of a key file.
 pub fn key_text(keys: &KeySet, passphrase: &str) -> Result<String, KeyError> {
-    let (role, kid) = (keys.role().as_str(), keys.key_list().kid());
+    let role = keys.role().as_str();
+    let kid = keys.key_list().kid();
     let token = keys.token().map(|token| (token.uri.as_str(), token.public.clone()));
     let checksum = checksum(keys.role(), token.as_ref(), keys.keys())?;
     let mut text = format!("{TITLE}\nversion: 1\nrole: {role}\nkid: {kid}\nseal: {checksum}\n");

@@ -101,7 +101,8 @@ pub fn encrypt_payload(
     let key =
         <XWing as Kem>::PublicKey::from_bytes(&period.key).map_err(|_| refused("has an invalid key"))?;
     let failed = || refused("gets no ciphertext, because the cipher or the system's randomness failed");
-    let (info, recipient) = (payload_info(event), period.recipient());
+    let info = payload_info(event);
+    let recipient = period.recipient();
     let inner = person.map(|person| person.encrypt(&info, &event.payload).ok_or_else(failed)).transpose()?;
     let plaintext: &[u8] = inner.as_deref().unwrap_or(&event.payload[..]);
     let seed = match randomness {

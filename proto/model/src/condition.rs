@@ -284,7 +284,8 @@ fn holds((root, below): (&Node, &[Node]), facts: &Facts<'_>) -> bool {
             }
         }
         Node::Text((left, likeness, right)) => {
-            let (left, right) = (facts.text(left), facts.text(right));
+            let left = facts.text(left);
+            let right = facts.text(right);
             match likeness {
                 Likeness::Equal => left == right,
                 Likeness::StartsWith => left.starts_with(right),

@@ -3,8 +3,6 @@
 use cybermesh_keys::{KeyError, SignError};
 use cybermesh_proto::{Code, Refusal};
 
-use crate::SetupError;
-
 /// The exit code after the reader has closed the output pipe. Shells report the same number for SIGPIPE.
 pub const EXIT_CLOSED_PIPE: u8 = 141;
 
@@ -26,6 +24,8 @@ pub enum Exit {
     VerificationFailed = 6,
     /// A chain or a store needs a newer program to run it.
     TooNew = 7,
+    /// A change is not in force, because more administrators must sign its motion.
+    NeedsSignatures = 8,
     /// The reader has closed the output pipe.
     ClosedPipe = EXIT_CLOSED_PIPE,
 }
@@ -54,7 +54,7 @@ impl Exit {
 }
 
 /// The error of a failed command.
-#[derive(Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     /// The kind of the error.
     pub exit: Exit,
@@ -196,11 +196,4 @@ impl From<SignError> for Failure {
     }
 }
 
-impl From<SetupError> for Failure {
-    fn from(error: SetupError) -> Self {
-        // Only an invalid setting counts as a usage error.
-        let code = error.refusal.code;
-        let exit = if code == Code::ConfigField { Exit::Usage } else { Exit::of(code) };
-        Self { exit, what: error.what, because: Some(error.refusal), remedy: None }
-    }
-}
+impl std::error::Error for Failure {}

@@ -112,7 +112,8 @@ pub fn plain(
         Some((connection, listener))
     });
     connections.filter_map(move |(socket, from): (TcpStream, SocketAddr)| {
-        let (from, logged_in) = (from.ip(), LoggedIn::default());
+        let from = from.ip();
+        let logged_in = LoggedIn::default();
         // `TCP_NODELAY` sends each message of a stream immediately.
         let router = if socket.set_nodelay(true).is_ok() { admit(from, &logged_in) } else { None };
         std::future::ready(router.map(|router| Accepted {

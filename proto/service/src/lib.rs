@@ -38,4 +38,4 @@ pub mod tls;
 pub mod traces;
 
 pub use failure::{EXIT_CLOSED_PIPE, Exit, Failure};
-pub use setup::{SetupError, toml_error};
+pub use setup::toml_error;

@@ -27,7 +27,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::SetupError;
+use crate::Failure;
 use crate::time::{now_ms, utc_from_ms};
 
 /// A field may have 512 characters, enough for an error with its causes but not for a payload.
@@ -98,15 +98,14 @@ pub enum LogFormat {
 }
 
 /// Installs the global logger. A process can do so only once.
-pub fn start(levels: &Levels, format: LogFormat) -> Result<(), SetupError> {
+pub fn start(levels: &Levels, format: LogFormat) -> Result<(), Failure> {
     let lines = tracing_subscriber::fmt::layer().event_format(Lines(format)).with_writer(std::io::stderr);
     let started = tracing_subscriber::registry()
         .with(targets(levels))
         .with(RateLimit::new(WINDOW))
         .with(lines)
         .try_init();
-    started
-        .map_err(|error| SetupError::new(Code::ConfigField, "cannot install the logger", error.to_string()))
+    started.map_err(|error| Failure::setup(Code::ConfigField, "cannot install the logger", error.to_string()))
 }
 
 /// Builds the level filter. The default level applies to the project's crates.

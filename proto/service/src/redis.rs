@@ -20,7 +20,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads the credentials and connects. A request on the connection fails after 30 s without a reply.
 pub async fn connect(url: &str, access: &Access) -> Result<MultiplexedConnection, String> {
-    let (url, access) = (url.to_owned(), access.clone());
+    let url = url.to_owned();
+    let access = access.clone();
     let client = blocking(move || client(&url, &access)).await.map_err(|error| error.to_string())??;
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(CONNECT_TIMEOUT))

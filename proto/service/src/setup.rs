@@ -2,30 +2,33 @@
 //!
 //! The error never repeats a configured value, because the value may be a secret.
 
-use std::fmt;
 use std::path::Path;
 
 use cybermesh_keys::KeyError;
 use cybermesh_proto::{Code, Refusal};
 
-/// A configuration error that prevents a node from starting or a command from running.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SetupError {
-    /// The summary, which names the setting or file.
-    pub what: String,
-    /// The stable code and the details.
-    pub refusal: Refusal,
-}
+use crate::{Exit, Failure};
 
-impl SetupError {
-    /// Creates an error from a code, a summary and the details.
-    pub fn new(code: Code, what: impl Into<String>, note: impl Into<String>) -> Self {
-        Self { what: what.into(), refusal: Refusal::new(code, note.into()) }
+impl Failure {
+    /// Creates the error for a wrong setting or home from a code, a summary and the details.
+    pub fn setup(code: Code, what: impl Into<String>, note: impl Into<String>) -> Self {
+        Self::caused(what, Refusal::new(code, note.into()))
     }
 
-    /// Creates the error for a file that cannot be read or written.
+    /// Creates the error for a setting or home that a check has refused. The code decides the exit code.
+    pub fn caused(what: impl Into<String>, refusal: Refusal) -> Self {
+        let exit = if refusal.code == Code::ConfigField { Exit::Usage } else { Exit::of(refusal.code) };
+        Self { exit, what: what.into(), because: Some(refusal), remedy: None }
+    }
+
+    /// Returns the details of the cause, or else the summary.
+    pub fn note(&self) -> &str {
+        self.because.as_ref().map_or(&self.what, |refusal| &refusal.note)
+    }
+
+    /// Creates the error for a file of a home that cannot be read or written.
     #[must_use]
-    pub fn file(path: &Path, error: &std::io::Error) -> Self {
+    pub fn home_file(path: &Path, error: &std::io::Error) -> Self {
         let what = match error.kind() {
             std::io::ErrorKind::NotFound => format!("{} is missing", path.display()),
             std::io::ErrorKind::AlreadyExists => {
@@ -34,34 +37,26 @@ impl SetupError {
             _ => format!("{} cannot be used", path.display()),
         };
         let is_full = error.kind() == std::io::ErrorKind::StorageFull;
-        Self::new(if is_full { Code::NodeDiskFull } else { Code::ConfigHome }, what, error.to_string())
+        Self::setup(if is_full { Code::NodeDiskFull } else { Code::ConfigHome }, what, error.to_string())
     }
 
     /// Creates the error for an unusable key file.
     #[must_use]
-    pub fn key(path: &Path, error: KeyError) -> Self {
+    pub fn key_file(path: &Path, error: KeyError) -> Self {
         match error {
-            KeyError::Io { path, source } => Self::file(&path, &source),
+            KeyError::Io { path, source } => Self::home_file(&path, &source),
             KeyError::Refused(refusal) if refusal.code == Code::KeyToken => {
-                Self { what: format!("the token of {} cannot sign", path.display()), refusal }
+                Self::caused(format!("the token of {} cannot sign", path.display()), refusal)
             }
             KeyError::Refused(refusal) => {
-                Self { what: format!("{} is not accepted", path.display()), refusal }
+                Self::caused(format!("{} is not accepted", path.display()), refusal)
             }
             other => {
-                Self::new(Code::ConfigHome, format!("{} cannot be used", path.display()), other.to_string())
+                Self::setup(Code::ConfigHome, format!("{} cannot be used", path.display()), other.to_string())
             }
         }
     }
 }
-
-impl fmt::Display for SetupError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}: {}", self.what, self.refusal.note)
-    }
-}
-
-impl std::error::Error for SetupError {}
 
 /// Describes an error in a TOML file by the number of its line. The line itself may contain a password.
 #[must_use]

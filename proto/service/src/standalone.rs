@@ -101,7 +101,9 @@ impl StandaloneServer {
         loop {
             let (tcp, from) = accept(|| self.tcp.accept()).await;
             let router = router.clone();
-            let (tls, accepted, shares) = (self.tls.clone(), accepted.clone(), Arc::clone(&shares));
+            let tls = self.tls.clone();
+            let accepted = accepted.clone();
+            let shares = Arc::clone(&shares);
             pending.spawn(from.ip(), async move {
                 match timeout(HANDSHAKE_TIMEOUT, handshake(tcp, tls)).await {
                     Ok(Ok(Some((socket, certificate)))) => {

@@ -64,7 +64,8 @@ impl QuorumSignatures {
 /// Refuses unknown signers, and any number of signers other than q.
 pub(crate) fn check_signer_count(committee: &Committee, signers: IndexSet) -> Result<(), Refusal> {
     signers.iter().try_for_each(|signer| committee.set.get(signer).map(drop))?;
-    let (found, expected) = (signers.len(), committee.quorum());
+    let found = signers.len();
+    let expected = committee.quorum();
     ensure(found == expected, Code::CertificateQuorum, || {
         format!("the certificate has {found} signers, but the quorum is {expected}").into()
     })

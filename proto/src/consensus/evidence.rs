@@ -68,7 +68,8 @@ impl<S: Slotted> Pair<S> {
     fn check_shape(&self) -> Result<(), Refusal> {
         self.first.check_shape()?;
         self.second.check_shape()?;
-        let (a, b) = (&self.first.statement, &self.second.statement);
+        let a = &self.first.statement;
+        let b = &self.second.statement;
         let slot = |signed: &Signed<S>| {
             let statement = &signed.statement;
             (signed.author, statement.chain(), statement.epoch(), statement.slot())

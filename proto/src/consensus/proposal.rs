@@ -131,7 +131,8 @@ impl Wire for Proposal {
 impl Proposal {
     /// Checks that the proposal has a TC if and only if its QC is not from the previous view.
     fn check_entry(&self) -> Result<(), Refusal> {
-        let (header, follows) = (&self.header, self.qc.view.next() == self.header.view);
+        let header = &self.header;
+        let follows = self.qc.view.next() == self.header.view;
         let enters = match &self.tc {
             None => follows,
             Some(tc) => !follows && tc.epoch == header.epoch && tc.view.next() == header.view,

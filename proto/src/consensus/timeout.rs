@@ -77,7 +77,8 @@ impl Tc {
     /// Returns the statement that the author of a claim signed.
     #[must_use]
     pub fn statement(&self, chain: ChainId, claim: &Claim) -> TimeoutStatement {
-        let (hqc_view, hqc_block) = (claim.hqc_view, claim.hqc_block);
+        let hqc_view = claim.hqc_view;
+        let hqc_block = claim.hqc_block;
         TimeoutStatement { chain, epoch: self.epoch, view: self.view, hqc_view, hqc_block }
     }
 }

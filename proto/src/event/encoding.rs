@@ -81,7 +81,9 @@ impl Schema {
 /// Checks the framing of an event, which leaves one place and one form to the payload that the id does not cover.
 /// Returns the offset at which the fields of a later version begin.
 pub(super) fn check_framing(event: &[u8]) -> Result<usize, Refusal> {
-    let (mut previous, mut known_end, mut end) = (1, 0, 0);
+    let mut previous = 1;
+    let mut known_end = 0;
+    let mut end = 0;
     for Field { number, value, span } in fields(event) {
         let is_valid = match number {
             PAYLOAD_FIELD => number > previous && matches!(value, Value::Bytes([_, ..])),
@@ -183,7 +185,8 @@ fn take_varint(rest: &mut &[u8]) -> Option<u64> {
 }
 
 fn is_canonical(bytes: &[u8], kinds: &[Kind]) -> bool {
-    let (mut previous, mut end) = (0, 0);
+    let mut previous = 0;
+    let mut end = 0;
     for Field { number, value, span } in fields(bytes) {
         let index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
         let Some(kind) = index.and_then(|index| kinds.get(index)) else { return false };

@@ -55,7 +55,8 @@ impl Genesis {
     }
 
     fn check_administrators(&self, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-        let (k, keys) = (usize::from(self.administrators.threshold), &self.administrators.keys);
+        let k = usize::from(self.administrators.threshold);
+        let keys = &self.administrators.keys;
         ensure((1..=keys.len()).contains(&k), Code::GenesisAdministrators, || {
             format!("a threshold of {k} is invalid for {} administrators", keys.len()).into()
         })?;

@@ -80,7 +80,8 @@ impl Wire for KeyList {
     const BYTES_MAX: usize = 16 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let (keys, code) = (&self.keys, Code::KeyList);
+        let keys = &self.keys;
+        let code = Code::KeyList;
         ensure(!keys.is_empty(), code, || "the key list is empty".into())?;
         let ascending = keys.windows(2).all(|pair| matches!(pair, [a, b] if a.algorithm < b.algorithm));
         ensure(ascending, code, || "the keys are not strictly ascending by algorithm".into())?;

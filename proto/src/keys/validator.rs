@@ -64,7 +64,8 @@ impl ValidatorSignature {
 
     /// Refuses a signature whose length does not match the scheme.
     pub(crate) fn check_length(&self, scheme: Scheme) -> Result<(), Refusal> {
-        let (found, expected) = (self.0.as_slice().len(), scheme.signature_bytes());
+        let found = self.0.as_slice().len();
+        let expected = scheme.signature_bytes();
         if found == expected {
             return Ok(());
         }

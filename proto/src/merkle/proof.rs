@@ -43,7 +43,8 @@ pub(crate) fn root_by_path(leaf: &Digest, index: u64, size: u64, path: &[Digest]
             format!("the path has {} steps, expected {expected}", path.len()),
         ));
     }
-    let (mut node, mut hash) = (index, *leaf);
+    let mut node = index;
+    let mut hash = *leaf;
     for sibling in path {
         // The node is a right child or the last node of its level. The loop skips the levels in which the
         // last node has no sibling.
@@ -64,7 +65,9 @@ pub(crate) fn root_by_path(leaf: &Digest, index: u64, size: u64, path: &[Digest]
 
 /// Returns the length of the path for leaf `index` in a tree whose last leaf is `last`.
 fn path_length(index: u64, last: u64) -> usize {
-    let (mut node, mut last, mut steps) = (index, last, 0_usize);
+    let mut node = index;
+    let mut last = last;
+    let mut steps = 0_usize;
     while last > 0 {
         if node & 1 == 1 || node != last {
             steps = steps.saturating_add(1);
@@ -99,7 +102,8 @@ pub fn verify_consistency(
     let Some(start) = start else {
         return Err(Refusal::new(Code::ProofLength, "the consistency proof is empty"));
     };
-    let (mut old_hash, mut new_hash) = (*start, *start);
+    let mut old_hash = *start;
+    let mut new_hash = *start;
     for sibling in steps {
         if last == 0 {
             return Err(Refusal::new(Code::ProofLength, "the consistency proof is too long"));

@@ -34,7 +34,8 @@ fn half(signature: Signature, code: Code) -> Result<Half, Refusal> {
     let kid = kid.ok_or_else(|| Refusal::new(code, "a key id does not have 32 bytes"))?;
     let algorithm = u32::try_from(signature.alg).ok().and_then(Algorithm::from_number);
     let algorithm = algorithm.ok_or_else(|| Refusal::new(code, "unknown signature algorithm"))?;
-    let (found, expected) = (signature.sig.len(), algorithm.signature_bytes());
+    let found = signature.sig.len();
+    let expected = algorithm.signature_bytes();
     ensure(found == expected, code, || {
         format!("the {} signature has {found} bytes, expected {expected}", algorithm.name()).into()
     })?;

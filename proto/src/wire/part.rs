@@ -76,7 +76,8 @@ fn head(bytes: &[u8]) -> Option<(Kind, u64, &[u8])> {
 /// Returns the bytes after the first element.
 fn skip_element(bytes: &[u8]) -> Option<&[u8]> {
     // `open` counts the remaining elements at all depths, so deep nesting needs no recursion.
-    let (mut open, mut bytes) = (1_u64, bytes);
+    let mut open = 1_u64;
+    let mut bytes = bytes;
     while open > 0 {
         let (kind, number, rest) = head(bytes)?;
         open = open.saturating_sub(1);

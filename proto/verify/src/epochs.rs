@@ -123,7 +123,8 @@ pub(crate) fn certified_top<'a>(
         DecisionProof::History(proof) => {
             same_chain(&proof.decision)?;
             let leaf = leaf_hash(decision.hash().0.as_bytes());
-            let (index, size) = (decision.height.get(), proof.decision.height.get());
+            let index = decision.height.get();
+            let size = proof.decision.height.get();
             verify_inclusion(&leaf, index, size, &proof.path, &proof.decision.history_root)
                 .map_err(|refusal| Refusal::new(Code::ReceiptHistory, refusal.note))?;
             Ok((&proof.decision, &proof.certificate))
@@ -178,7 +179,8 @@ impl KnownEpochs {
         epoch_change: &EpochChange,
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
-        let (end, index) = (EpochEnd::of(&epoch_change.decision), self.earlier.len());
+        let end = EpochEnd::of(&epoch_change.decision);
+        let index = self.earlier.len();
         if self.ends.get(index).is_some_and(|known| *known != end) {
             return Err(conflicting_end());
         }
@@ -238,7 +240,8 @@ impl KnownEpochs {
 
     /// Refuses a decision outside the heights of its epoch, or one that contradicts the epoch's end.
     pub(crate) fn check_within(&self, decision: &Decision) -> Result<(), Refusal> {
-        let (epoch, height) = (decision.epoch, decision.height);
+        let epoch = decision.epoch;
+        let height = decision.height;
         let begun = match index(epoch) {
             Some(0) => self.first,
             index => self.end_of(index.and_then(|index| index.checked_sub(1)), epoch)?.height,

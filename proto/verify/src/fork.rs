@@ -103,7 +103,8 @@ impl Fork {
 
     /// Verifies both branches and their contradiction.
     pub fn check(&self, chain: ChainId, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-        let (first, second) = (&self.first.decision, &self.second.decision);
+        let first = &self.first.decision;
+        let second = &self.second.decision;
         let contradicts = match &self.link {
             Some((leaf, path)) => {
                 verify_inclusion(leaf, second.height.get(), first.height.get(), path, &first.history_root)?;

@@ -118,7 +118,8 @@ fn run_steps(
         _ => None,
     };
     let producer = check_producer(event.as_ref(), trust.producer, signatures)?;
-    let (decision, newest) = (&receipt.decision, certified.0);
+    let decision = &receipt.decision;
+    let newest = certified.0;
     let verified_receipt = VerifiedReceipt {
         assurance,
         kind: receipt.leaf.item.kind(),
@@ -137,7 +138,8 @@ fn run_steps(
 }
 
 fn check_leaf(receipt: &Receipt) -> Result<(), Refusal> {
-    let (leaf, tx) = (&receipt.leaf, &receipt.decision.tx);
+    let leaf = &receipt.leaf;
+    let tx = &receipt.decision.tx;
     leaf.hash()
         .and_then(|hash| verify_inclusion(&hash, leaf.index.get(), tx.size.get(), &receipt.path, &tx.root))
         .map_err(|refusal| Refusal::new(Code::ReceiptTransaction, refusal.note))

@@ -62,7 +62,8 @@ impl Format {
 
     /// Replaces the file atomically. The caller syncs the directory.
     pub(super) fn write(self, database: &Path) -> std::io::Result<()> {
-        let (path, text) = (database.join(FILE), format!("{}\nprotocol {}\n", self.number, self.protocol));
+        let path = database.join(FILE);
+        let text = format!("{}\nprotocol {}\n", self.number, self.protocol);
         let unfinished = path.with_extension("unfinished");
         directory::write_synced(&unfinished, text.as_bytes())?;
         fs::rename(unfinished, path)
@@ -89,7 +90,8 @@ pub(crate) fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> 
 impl Db {
     /// Finishes the migrations up to the protocol version `active`. Their cursors stand in the family `marks`.
     pub(crate) fn migrate(&self, marks: &Family, active: u32) -> Result<(), StateError> {
-        let (store, path) = (self.spec.name, self.inner.path());
+        let store = self.spec.name;
+        let path = self.inner.path();
         let failed = |cause| StateError::disk(store, "raise the format", cause);
         for migration in known(self.spec).filter(|migration| migration.protocol <= active) {
             let mark = [CURSOR, &migration.format.to_be_bytes()].concat();

@@ -58,7 +58,8 @@ pub(super) fn remove(batch: &mut Batch<'_>, db: &Db, body: &[u8]) -> Result<(), 
 
 /// Reassembles the encoded batch from its chunks.
 pub(super) fn read(db: &Db, body: &[u8]) -> Result<Vec<u8>, StateError> {
-    let (mut bytes, below) = (Vec::new(), [body, &[u8::MAX; 5]].concat());
+    let mut bytes = Vec::new();
+    let below = [body, &[u8::MAX; 5]].concat();
     for row in db.scan(&BATCHES, body, &below)? {
         bytes.extend_from_slice(&row?.1);
     }

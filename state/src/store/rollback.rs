@@ -70,7 +70,8 @@ impl StateReader {
         height: Height,
         tree: &mut Tree,
     ) -> Result<HeadSummary, StateError> {
-        let (key, below) = (keys::at(height), Height::new(height.get() - 1));
+        let key = keys::at(height);
+        let below = Height::new(height.get() - 1);
         let (Some(decision), Some(header)) = (self.decision(height)?, self.header(height)?) else {
             return Err(DECISIONS.damaged(&key, "missing row"));
         };

@@ -116,7 +116,8 @@ pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree,
     }
     // The memtable inserts sorted keys faster.
     changes.sort_unstable_by_key(|(subtree, hash, ..)| (*subtree, *hash));
-    let (mut name, mut row) = (Vec::new(), Vec::new());
+    let mut name = Vec::new();
+    let mut row = Vec::new();
     for (subtree, hash, key, new) in changes {
         keys::write_row(&mut name, subtree, hash);
         if let Some(value) = new {

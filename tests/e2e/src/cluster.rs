@@ -16,7 +16,7 @@ use cybermesh_local::{LocalBridge, bridge_clients};
 use cybermesh_proto::Code;
 use cybermesh_proto::event::Demand;
 use cybermesh_server::home::{ClusterPlan, NodePlan, ProducerPlan, open_keys};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 pub use cybermesh_support::TIMEOUT;
 use cybermesh_support::Wait;
 use rustix::process::Signal;
@@ -419,6 +419,6 @@ fn on_host(name: &str, host: IpAddr, port: u16) -> NodePlan {
 /// Loads a producer from an unencrypted key file.
 pub(crate) fn producer(file: &Path) -> Result<Producer, TestError> {
     let no_passphrase =
-        || Err(SetupError::new(Code::ConfigHome, "a key file is encrypted", "test keys must be unencrypted"));
+        || Err(Failure::setup(Code::ConfigHome, "a key file is encrypted", "test keys must be unencrypted"));
     Ok(Producer::new(open_keys(file, no_passphrase)?, NETWORK, TENANT))
 }

@@ -1,7 +1,7 @@
 //! The error type of all scenarios.
 
 use cybermesh_client::ClientError;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use thiserror::Error;
 
 /// The reason why a scenario failed.
@@ -15,7 +15,7 @@ pub enum TestError {
     Node(#[from] ClientError),
     /// The cluster could not be created or started.
     #[error("cannot start the cluster: {0}")]
-    Setup(#[from] SetupError),
+    Setup(#[from] Failure),
     /// The test harness failed.
     #[error("the test harness failed: {0}")]
     Harness(#[from] std::io::Error),

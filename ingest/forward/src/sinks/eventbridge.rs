@@ -110,7 +110,8 @@ impl EventBridgeSink {
     async fn send(&mut self, records: &[Record]) -> Result<(), SinkError> {
         let client = self.connect().await;
         let mut failures = Failures::default();
-        let (mut entries, mut checked) = (Vec::new(), BTreeMap::new());
+        let mut entries = Vec::new();
+        let mut checked = BTreeMap::new();
         for (index, record) in records.iter().enumerate() {
             if self.position.is_accepted(&record.id) {
                 continue;

@@ -158,7 +158,8 @@ impl HttpSink {
         let endpoint = match self.endpoint.take() {
             Some(endpoint) => endpoint,
             None => {
-                let (access, file) = (self.access.clone(), self.authorization_file.clone());
+                let access = self.access.clone();
+                let file = self.authorization_file.clone();
                 blocking(move || Endpoint::new(&access, file.as_deref()))
                     .await?
                     .map_err(SinkError::Unavailable)?
@@ -261,7 +262,8 @@ impl HttpSink {
             match with_path(&self.url, &record.to) {
                 Some(_) if self.position.is_accepted(&record.id) => {}
                 Some(url) => {
-                    let (id, text) = (record.id.clone(), format!("{}\n", record.body));
+                    let id = record.id.clone();
+                    let text = format!("{}\n", record.body);
                     let traceparent = record.traceparent.as_ref().and_then(|value| value.parse().ok());
                     lines.push(Line { index, id, url, text, traceparent });
                 }
@@ -350,7 +352,8 @@ fn with_path(url: &Uri, path: &str) -> Option<Uri> {
 /// Cuts the lines into requests, each with one URL and a bounded size.
 fn requests(lines: &[Line]) -> Vec<&[Line]> {
     let mut requests = Vec::new();
-    let (mut start, mut bytes) = (0, 0);
+    let mut start = 0;
+    let mut bytes = 0;
     for (index, line) in lines.iter().enumerate() {
         if index > start && (line.url != lines[start].url || bytes + line.text.len() > REQUEST_BYTES_MAX) {
             requests.push(&lines[start..index]);

@@ -52,7 +52,8 @@ impl KafkaSink {
         if let Some(sender) = self.sender.take() {
             return Ok(sender);
         }
-        let (brokers, file) = (self.brokers.clone(), self.properties_file.clone());
+        let brokers = self.brokers.clone();
+        let file = self.properties_file.clone();
         let connect = move || -> Result<Sender, String> {
             Sender::connect(&connection(&brokers, file.as_deref())?).map_err(|error| error.to_string())
         };

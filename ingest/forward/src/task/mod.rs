@@ -198,7 +198,8 @@ impl<S: Source, K: Sink> Task<S, K> {
 
     /// Makes one attempt. The envelopes are rendered anew, because `qsl` signs the time of sending.
     async fn deliver(&mut self) -> Result<(), SinkError> {
-        let (heights, timing) = (self.reader.batch(), self.options.timing);
+        let heights = self.reader.batch();
+        let timing = self.options.timing;
         let mut rendered = match &self.options.route {
             Some(route) => render(route, heights, &self.refused.ids)?,
             None => Rendered::default(),
@@ -358,8 +359,9 @@ impl RefusedRecords {
 }
 
 fn log_refusal(options: &TaskOptions, dead_letter: &DeadLetter, stored: bool) {
-    let (sink, id, reason) =
-        (options.files.name.as_str(), dead_letter.id.as_str(), dead_letter.reason.as_str());
+    let sink = options.files.name.as_str();
+    let id = dead_letter.id.as_str();
+    let reason = dead_letter.reason.as_str();
     let note = (!stored).then(|| {
         let path = options.files.path("dead");
         format!("{} is half full or cannot be written; move the file away, or free the disk", path.display())

@@ -63,7 +63,9 @@ impl Trial {
     ) -> Vec<(usize, String)> {
         self.begin(route, batch, next_height, rejections);
         let Some(canary) = self.find_canary(sink, route, timing).await else { return Vec::new() };
-        let (mut verdict, mut suspects, mut is_certain) = (Vec::new(), Vec::new(), true);
+        let mut verdict = Vec::new();
+        let mut suspects = Vec::new();
+        let mut is_certain = true;
         for Rejection { index, cause, reason } in rejections {
             if let Some(record) = batch.records.get(*index)
                 && is_evidence(route, &canary.to, &record.to, *cause)
@@ -104,7 +106,9 @@ impl Trial {
     fn begin(&mut self, route: &Route, batch: &Rendered<'_>, next_height: Height, rejections: &[Rejection]) {
         let Some(Rejection { index, cause, .. }) = rejections.first() else { return };
         let Some((origin, record)) = batch.origins.get(*index).zip(batch.records.get(*index)) else { return };
-        let (id, to, cause) = (origin.id(), record.to.clone(), *cause);
+        let id = origin.id();
+        let to = record.to.clone();
+        let cause = *cause;
         if self.suspect.as_ref().is_some_and(|suspect| (suspect.id, suspect.cause) == (id, cause)) {
             return;
         }

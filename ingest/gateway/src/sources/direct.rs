@@ -38,7 +38,8 @@ pub(crate) async fn run(
     start: &Start<'_>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
-    let (folder, stop) = (start.folder, stop.shared());
+    let folder = start.folder;
+    let stop = stop.shared();
     let server = bind(settings, folder)?;
     let mut http = HttpSources::new(settings.tls.is_some());
     let mut sources = FuturesUnordered::from_iter(start_sources(settings, keys, start, &mut http)?);
@@ -104,7 +105,8 @@ fn start_sources(
                 let delivery = delivery(settings, start, encryptor.clone(), source.stream)?;
                 let reader =
                     RedisSource::new(&source.mapping.fingerprint(), encryptor, reading, source.stream);
-                let (url, access) = (url.0.clone(), redis_access(settings, folder));
+                let url = url.0.clone();
+                let access = redis_access(settings, folder);
                 tasks.push(spawn("redis_source", move || reader.run(delivery, url, access))?);
             }
             Transport::Http { counter, token_file, watcher } => {
@@ -190,7 +192,8 @@ fn bind(settings: &Settings, folder: &Path) -> Result<Option<StandaloneServer>, 
     let server = match &settings.tls {
         None => StandaloneServer::bind(&ApiSettings { listen, tls: None }),
         Some(ServerTls { certificate, key, client_ca }) => {
-            let (certificate, key) = (folder.join(certificate), folder.join(key));
+            let certificate = folder.join(certificate);
+            let key = folder.join(key);
             match client_ca.as_ref().map(|file| folder.join(file)) {
                 Some(authority) => StandaloneServer::bind(&ApiSettings {
                     listen,

@@ -87,7 +87,8 @@ impl StreamSigner {
     /// Signs the events of an event file without streams and sequence numbers, as one bundle.
     fn sign(&mut self, json: &[u8]) -> Result<Bundle, Failure> {
         let start_us = now_us();
-        let (mut drafts, mut next_seq) = (Vec::new(), self.counter.next_seq);
+        let mut drafts = Vec::new();
+        let mut next_seq = self.counter.next_seq;
         // One event too many is enough for the refusal.
         for fields in serde_json::Deserializer::from_slice(json).into_iter().take(BUNDLE_EVENTS_MAX + 1) {
             let invalid = |error| {

@@ -219,7 +219,8 @@ async fn answer(
     let turn =
         if is_lookup { None } else { Some(Arc::clone(&bouncers.bouncers[index].turn).lock_owned().await) };
     let respond = move || {
-        let (_turn, bouncer) = (turn, &bouncers.bouncers[index]);
+        let _turn = turn;
+        let bouncer = &bouncers.bouncers[index];
         match (request.method.as_str(), request.uri.path()) {
             ("GET", "/v1/decisions/stream") => {
                 let is_startup = query.get("startup").is_some_and(|value| value == "true");

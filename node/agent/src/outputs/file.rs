@@ -58,7 +58,8 @@ impl FileWriter {
             period.tick().await;
             // The next tick is then a whole period away, also after a long wait.
             period.reset();
-            let (began, current) = (Instant::now(), Arc::clone(&effective.borrow_and_update()));
+            let began = Instant::now();
+            let current = Arc::clone(&effective.borrow_and_update());
             let result = self.update(current, RELOAD_TIMEOUT).await;
             let delay = if result.is_ok() { CHECK_PERIOD } else { RETRY_DELAY };
             status.send_if_modified(|last| {

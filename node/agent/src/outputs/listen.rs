@@ -110,7 +110,8 @@ async fn serve(listener: TcpListener, router: Router, tls: Option<TlsAcceptor>) 
     let handshakes = async {
         let mut pending = ConnectionTasks::new(CONNECTIONS_MAX);
         while let Some(Accepted { socket, router, from, logged_in }) = connections.next().await {
-            let (handshake, secured_tx) = (tls.accept(socket), secured_tx.clone());
+            let handshake = tls.accept(socket);
+            let secured_tx = secured_tx.clone();
             pending.spawn(from, async move {
                 if let Ok(Ok(socket)) = timeout(HANDSHAKE_TIMEOUT, handshake).await {
                     drop(

@@ -97,7 +97,8 @@ impl Outputs {
         };
         let effective = watch::Sender::new(Arc::default());
         let port = args.listen.map(|address| Port::new(address, args, &effective, home)).transpose()?;
-        let (mut unstarted, mut files) = (Vec::new(), Vec::new());
+        let mut unstarted = Vec::new();
+        let mut files = Vec::new();
         for settings in &args.files.0 {
             let (status_tx, status) = watch::channel(None);
             unstarted.push((FileWriter::new(settings.clone(), home), status_tx));

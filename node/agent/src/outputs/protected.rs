@@ -68,7 +68,8 @@ impl Protector {
         for (name, addresses) in join_all(names.map(resolve)).await.into_iter().flatten() {
             is_changed |= self.answers.insert(name, addresses.clone()) != Some(addresses);
         }
-        let (file, answers) = (self.answers_file.clone(), serde_json::json!(self.answers).to_string());
+        let file = self.answers_file.clone();
+        let answers = serde_json::json!(self.answers).to_string();
         let mut never = self.fixed.clone();
         let local = process::blocking(move || {
             if is_changed && let Err(cause) = files::replace(&file, answers.as_bytes()) {

@@ -113,7 +113,9 @@ impl AgentLogins {
         let Some(login) = bytes.and_then(|bytes| agent_login(&bytes).ok()) else {
             return Err(Refusal::new(Code::AuthnDenyToken, "the token is not the login of an agent"));
         };
-        let (node, handle, rates) = (self.node.clone(), engine.clone(), Arc::clone(&self.rates));
+        let node = self.node.clone();
+        let handle = engine.clone();
+        let rates = Arc::clone(&self.rates);
         let verify = move |version: &Version| {
             verify_login(&handle, version, &node, login, |kid| rates.spend(from, kid))
         };

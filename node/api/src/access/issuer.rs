@@ -165,7 +165,8 @@ impl Issuer {
 /// loopback, where any local user could answer.
 fn address_of_keys<'a>(issuer: &str, discovery: &'a Value) -> Result<&'a str, String> {
     let field = |name: &str| discovery.get(name).and_then(Value::as_str).unwrap_or_default();
-    let (named, address) = (field("issuer"), field("jwks_uri"));
+    let named = field("issuer");
+    let address = field("jwks_uri");
     if named != issuer {
         return Err(format!("the discovery document names the issuer `{named:.200}`, and not {issuer}"));
     }

@@ -74,7 +74,8 @@ impl TableCache {
             return Ok(loaded);
         }
         let height = self.engine.certified.borrow().height;
-        let (state, before) = (self.engine.state.clone(), self.cached());
+        let state = self.engine.state.clone();
+        let before = self.cached();
         let loaded = tokio::task::spawn_blocking(move || load(&state, height, before)).await;
         match loaded.map_err(|_| stopping())? {
             Ok(loaded) => {
@@ -196,7 +197,9 @@ impl Caller {
         result: Result<String, Refusal>,
     ) -> Entry {
         let Self { listener, from, method, .. } = *self;
-        let (principal, object, tenant) = (principal.to_owned(), String::new(), String::new());
+        let principal = principal.to_owned();
+        let object = String::new();
+        let tenant = String::new();
         Entry { kind, listener, from, principal, method, object, tenant, height, result }
     }
 
@@ -240,9 +243,11 @@ impl Caller {
         }
         // A client without any right must not fill the log with objects of its choice.
         let object = if grants.0.is_empty() { String::new() } else { object };
-        let (object, is_recorded) = (Mutex::new(object), AtomicBool::new(false));
+        let object = Mutex::new(object);
+        let is_recorded = AtomicBool::new(false);
         let request = Arc::new(Request { caller: self, identity, client, object, is_recorded });
-        let (rights, checked) = (Rights { request, needs }, Checked { height, grants });
+        let rights = Rights { request, needs };
+        let checked = Checked { height, grants };
         rights.check_needs(&checked)?;
         Ok((rights, checked))
     }

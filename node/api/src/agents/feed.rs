@@ -75,7 +75,8 @@ impl AgentFeed {
 
     /// Registers a reader of these subtrees and agents, and starts to follow the chain if necessary.
     pub(super) fn subscribe(self: &Arc<Self>, keys: Vec<Key>) -> Subscription {
-        let (mut state, wake) = (self.lock(), Arc::new(Notify::new()));
+        let mut state = self.lock();
+        let wake = Arc::new(Notify::new());
         state.next_reader += 1;
         let number = state.next_reader;
         state.readers.extend(keys.iter().map(|key| ((key.clone(), number), Arc::clone(&wake))));
@@ -112,7 +113,8 @@ impl AgentFeed {
     pub(super) fn entry(&self, head: &Head, subtree: &[u8]) -> Result<Arc<Encoded>, ReadError> {
         self.proof(head, subtree, "entry", || {
             let proof = prove_entry(head.version.tree(), subtree).ok_or_else(|| unknown_tenant(subtree))?;
-            let (subtree, entry) = (subtree.to_vec(), encode_canonical(&proof));
+            let subtree = subtree.to_vec();
+            let entry = encode_canonical(&proof);
             Ok(Encoded::new(&pb::SubtreeUpdate { subtree, entry, ..Default::default() }))
         })
     }

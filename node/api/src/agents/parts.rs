@@ -55,7 +55,8 @@ pub(super) type FullPage = (Arc<Encoded>, Option<Digest>);
 
 /// Reads a page of a subtree. Each row is compared with its leaf, so a damaged store sends no false row.
 pub(super) fn read_page(version: &Version, subtree: &[u8], from: Digest) -> Result<FullPage, ViewError> {
-    let (tree, mut page) = (version.tree(), Encoded::default());
+    let tree = version.tree();
+    let mut page = Encoded::default();
     let mut rows = version.rows_from(subtree, from)?;
     for hash in tree.hashes_from(subtree, from) {
         if page.is_full() {

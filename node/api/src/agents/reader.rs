@@ -191,7 +191,8 @@ impl Reader {
         if timeout(CATCH_UP_TIMEOUT, height.wait_for(|height| *height >= wanted)).await.is_err() {
             return Err(not_ready(format!("the node has not reached height {wanted}")));
         }
-        let (reads, agent) = (Arc::clone(reads), Arc::new(agent));
+        let reads = Arc::clone(reads);
+        let agent = Arc::new(agent);
         let mut reader = Self { reads, rights, account, subscription, agent, mode, round: None };
         reader.round = Some(reader.prepare(if since > certified { Height::ZERO } else { since }).await?);
         Ok(reader)
@@ -229,7 +230,8 @@ impl Reader {
         let mut ticks = interval(ROUND_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while let Some(round) = self.round.take() {
-            let (began, height) = (Instant::now(), round.height);
+            let began = Instant::now();
+            let height = round.height;
             let late = |_| not_ready(format!("the client has not read the round of height {height} in time"));
             timeout(ROUND_TIMEOUT, self.send_round(round, output)).await.map_err(late)??;
             if self.mode == Mode::Once || self.subscription.feed.is_closed() {
@@ -245,7 +247,8 @@ impl Reader {
 
     /// Prepares a round at the head of the feed.
     async fn prepare(&self, since: Height) -> Result<Round, Status> {
-        let (feed, agent) = (Arc::clone(&self.subscription.feed), Arc::clone(&self.agent));
+        let feed = Arc::clone(&self.subscription.feed);
+        let agent = Arc::clone(&self.agent);
         let found = feed.changes(&agent.subtrees, since);
         let (head, changes) = found.ok_or_else(|| not_ready("no decision is certified yet".into()))?;
         let prepare = move |view: &ClientView| {
@@ -258,7 +261,8 @@ impl Reader {
                 ack_min_ms: parameters.agent_ack_min_ms,
                 ack_quiet_ms: parameters.agent_ack_quiet_ms,
             };
-            let (mut updates, mut pin) = (Vec::new(), None);
+            let mut updates = Vec::new();
+            let mut pin = None;
             for (subtree, changed) in agent.subtrees.iter().cloned().zip(changes) {
                 let (root, rows) =
                     version.tree().entry(&subtree).map_or((None, 0), |one| (Some(one.root), one.rows));
@@ -340,7 +344,9 @@ impl Reader {
     ) -> Result<FullPage, Status> {
         let feed = &self.subscription.feed;
         let build = || async {
-            let (subtree, height, pin) = (subtree.clone(), round.height, round.pin.clone());
+            let subtree = subtree.clone();
+            let height = round.height;
+            let pin = round.pin.clone();
             let read = move |view: &ClientView| {
                 let version = match pin {
                     Some(pin) => pin,

@@ -124,7 +124,8 @@ impl Checker {
         self.check_reports()?;
         let earliest_ms = self.kept_after_ms.saturating_sub(BACKDATING_MS_MAX);
         if line.record.at_ms().is_some_and(|at_ms| at_ms < earliest_ms) {
-            let (index, after) = (line.record.index, utc_from_ms(self.kept_after_ms));
+            let index = line.record.index;
+            let after = utc_from_ms(self.kept_after_ms);
             return Err(format!(
                 "line {index} is backdated: the reports show that it was written after {after}"
             ));
@@ -156,7 +157,8 @@ impl Checker {
     }
 
     fn check_link(&self, line: &Line, previous: Digest) -> Result<(), String> {
-        let (index, found) = (self.summary.tree.size(), line.record.index);
+        let index = self.summary.tree.size();
+        let found = line.record.index;
         if found != index {
             return Err(format!("line {index} was removed or moved: line {found} stands at its position"));
         }
@@ -179,7 +181,8 @@ impl Checker {
         {
             let size = report.log.size.get();
             if size < self.reported {
-                let (name, before) = (report.name(), self.reported);
+                let name = report.name();
+                let before = self.reported;
                 return Err(format!(
                     "{name} has {size} lines after a report of {before}, so the log had shrunk"
                 ));
@@ -209,7 +212,9 @@ impl Checker {
     fn check_end(&mut self) -> Result<(), String> {
         self.check_reports()?;
         if let Some(report) = self.reports.front() {
-            let (name, reported, size) = (report.name(), report.log.size, self.summary.tree.size());
+            let name = report.name();
+            let reported = report.log.size;
+            let size = self.summary.tree.size();
             return Err(format!("the log was cut off before line {size}: {name} has {reported} lines"));
         }
         let first = self.summary.first;

@@ -62,7 +62,8 @@ impl FileLines {
 
     /// Moves to a line shortly before the line with this index.
     fn approach(&mut self, index: u64) -> io::Result<()> {
-        let (mut low, mut high) = (0, self.reader.get_ref().metadata()?.len());
+        let mut low = 0;
+        let mut high = self.reader.get_ref().metadata()?.len();
         while high.saturating_sub(low) > SCAN_BYTES {
             let middle = low.midpoint(high);
             self.move_to(middle)?;

@@ -63,7 +63,7 @@ impl Record {
         let AuditFields { kind, method, object, reason, principal, tenant } = AuditFields::of(&leaf.entry);
         Self {
             index,
-            at: utc_from_ms(leaf.time_us.get() / 1000),
+            at: utc_from_ms(leaf.time_us.ms()),
             result: Self::OK.into(),
             height: leaf.height.get(),
             count: 1,

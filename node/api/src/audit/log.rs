@@ -189,7 +189,8 @@ impl Log {
         let rotated = rotated_files(&self.path)?;
         let files_kept = usize::try_from(self.rotation.files_kept).unwrap_or(usize::MAX);
         let pairs = rotated.iter().zip(rotated.iter().skip(1));
-        let (mut surplus, mut oldest) = (Vec::new(), self.head.oldest);
+        let mut surplus = Vec::new();
+        let mut oldest = self.head.oldest;
         for ((_, file), (_, next)) in pairs.take(rotated.len().saturating_sub(files_kept)) {
             let first = first_line(next)?;
             if self.is_young(first.as_ref()) {

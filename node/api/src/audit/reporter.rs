@@ -71,7 +71,8 @@ impl Schedule {
 impl Reporter {
     /// Creates a reporter that signs with the validator's keys.
     pub fn new(engine: &EngineHandle, keys: Arc<KeySet>, recorder: &Recorder) -> Self {
-        let (engine, synced) = (engine.clone(), recorder.synced());
+        let engine = engine.clone();
+        let synced = recorder.synced();
         Self { engine, keys, synced, pending: None, schedule: Schedule::FIRST }
     }
 
@@ -105,9 +106,10 @@ impl Reporter {
             return Ok(());
         }
         let Some((decision, author, last)) = self.last_report(&view)? else { return Ok(()) };
-        let (log, supported) = (*self.synced.borrow(), Supported::by_this_program());
+        let log = *self.synced.borrow();
+        let supported = Supported::by_this_program();
         let is_new_range = last.supported != supported;
-        let is_early = decision.time_us.get() / 1000 < last.at_ms.saturating_add(LOG_REPORT_INTERVAL_MIN_MS);
+        let is_early = decision.time_us.ms() < last.at_ms.saturating_add(LOG_REPORT_INTERVAL_MIN_MS);
         let now = Instant::now();
         // A new range must not wait, because administrators may be about to activate a version on the old one's word.
         let may_report = is_new_range || (!is_early && status.state == NodeState::Ready);

@@ -116,7 +116,7 @@ fn read_part(
     let state = &view.engine.state;
     let missing = |what: &str| missing_data(format!("{what} of height {height}"));
     let decision = state.decision(height)?.ok_or_else(|| missing("the decision"))?;
-    let mut reader = BlockReader::new(view, height, decision.time_us.get() / 1000)?;
+    let mut reader = BlockReader::new(view, height, decision.time_us.ms())?;
     let leaves = reader.leaf_count();
     if leaves as u64 != decision.outbox.count.get() {
         return Err(missing("the outbound records"));

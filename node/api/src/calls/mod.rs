@@ -131,7 +131,8 @@ impl pb::node_server::Node for Service {
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
         let unread = extension::<Arc<Account>>(&request)?.charge(0);
-        let (rights, mut wanted) = (extension(&request)?, request.into_inner());
+        let rights = extension(&request)?;
+        let mut wanted = request.into_inner();
         wanted.from_height = self.start(&rights, wanted.from_height, wanted.since_ms).await?;
         // The task ends when the client disconnects or the server shuts down.
         tokio::spawn(async move {

@@ -66,7 +66,7 @@ impl CertifiedView {
 /// Returns `api.pruned` with the oldest kept height and its time.
 pub(crate) fn pruned(engine: &EngineHandle, what: &str, oldest: Height) -> Refusal {
     let time = match engine.state.time_of(oldest) {
-        Ok(time) => utc_from_ms(time.get() / 1000),
+        Ok(time) => utc_from_ms(time.ms()),
         Err(_) => "time unreadable".to_owned(),
     };
     let note = format!("{what}; the oldest kept height is {oldest} ({time}), and another node may keep more");

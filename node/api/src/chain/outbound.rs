@@ -97,7 +97,8 @@ impl<'a> BlockReader<'a> {
         bytes_max: usize,
         is_wanted: impl Fn(&OutboundRow) -> bool,
     ) -> Result<Vec<ProvenRecord>, ReadError> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         for index in first..self.leaves.len() {
             if bytes >= bytes_max || !is_wanted(&self.leaves[index].row) {
                 continue;

@@ -141,7 +141,8 @@ impl Upstream {
         let note = "open the address that `cybermesh console` has printed; its token changes with each start";
         let token = bearer_token(headers)?.ok_or_else(|| Refusal::new(Code::AuthnDenyNoCredential, note))?;
         // Hashes have one length, and the fold has no early exit, so the time tells nothing about the secret.
-        let (shown, expected) = (sha256(&[token.as_bytes()]), sha256(&[self.token.as_bytes()]));
+        let shown = sha256(&[token.as_bytes()]);
+        let expected = sha256(&[self.token.as_bytes()]);
         let difference =
             shown.as_bytes().iter().zip(expected.as_bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
         if difference == 0 { Ok(()) } else { Err(Refusal::new(Code::AuthnDenyToken, note)) }

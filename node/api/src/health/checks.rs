@@ -62,13 +62,15 @@ pub struct Check {
 impl Check {
     /// Creates a check that passes.
     pub fn passed(name: &str, seen: impl Display) -> Self {
-        let (name, seen) = (name.to_owned(), seen.to_string());
+        let name = name.to_owned();
+        let seen = seen.to_string();
         Self { name, state: Severity::Ok, seen, remedy: String::new(), command: None }
     }
 
     /// Creates a check that warns.
     pub fn warning(name: &str, seen: impl Display, remedy: &str, command: &str) -> Self {
-        let (remedy, command) = (remedy.to_owned(), Some(command.to_owned()));
+        let remedy = remedy.to_owned();
+        let command = Some(command.to_owned());
         Self { state: Severity::Warning, remedy, command, ..Self::passed(name, seen) }
     }
 

@@ -97,7 +97,8 @@ impl Sample {
         let buckets: Vec<_> =
             buckets.map(|((bound, count), earlier)| (*bound, count.saturating_sub(earlier) as f64)).collect();
         let rank = share * buckets.last()?.1;
-        let (mut lower, mut below) = (0.0, 0.0);
+        let mut lower = 0.0;
+        let mut below = 0.0;
         for (bound, count) in buckets {
             if count > 0.0 && count >= rank {
                 let within = (rank - below) / (count - below);
@@ -144,7 +145,8 @@ impl Samples {
         let count = self.free.len() as f64;
         let mean_ms = self.free.iter().map(|(at_ms, _)| *at_ms as f64).sum::<f64>() / count;
         let mean = self.free.iter().map(|(_, free)| *free).sum::<f64>() / count;
-        let (mut covariance, mut variance) = (0.0, 0.0);
+        let mut covariance = 0.0;
+        let mut variance = 0.0;
         for (at_ms, free) in &self.free {
             let offset = *at_ms as f64 - mean_ms;
             covariance += offset * (free - mean);

@@ -195,7 +195,8 @@ fn append_elements(out: &mut Vec<u8>, has_elements: &mut bool, elements: &str) {
 
 /// Appends a [`ScopeRules`] up to the opening bracket of its rules.
 fn open_scope(out: &mut Vec<u8>, has_scopes: &mut bool, page: &Page<'_>) {
-    let (scope, entry) = (json!(scope_of(page.subtree)), entry_json(page.entry));
+    let scope = json!(scope_of(page.subtree));
+    let entry = entry_json(page.entry);
     let text = format!(r#"{{"scope":{scope},"entry":{entry},"full":{},"rules":["#, page.full);
     append_elements(out, has_scopes, &text);
 }
@@ -218,7 +219,8 @@ impl Format for Document {
     fn write(&mut self, piece: Piece<'_>, out: &mut Vec<u8>) {
         match piece {
             Piece::Status(status) => {
-                let (id, reachability) = (json!(status.agent), json!(status.reachability));
+                let id = json!(status.agent);
+                let reachability = json!(status.reachability);
                 append(out, &[&format!(r#"{{"id":{id},"reachability":{reachability},"#)]);
             }
             Piece::Begin(height, decision) => {

@@ -153,7 +153,8 @@ async fn check(
     enrolment: Arc<Enrolment>,
 ) -> Result<(Option<Code>, Height), Status> {
     let check = move |view: &CertifiedView| {
-        let (version, chain) = (view.version(0)?, view.engine.genesis.chain());
+        let version = view.version(0)?;
+        let chain = view.engine.genesis.chain();
         let moment = Moment { chain, height: version.height().next(), now_ms: now_ms() };
         Ok((agent::refusal(&version, &Fast, moment, &enrolment.signed)?, version.height()))
     };
@@ -167,7 +168,8 @@ async fn decide(
     enrolment: &Arc<Enrolment>,
     bytes: Vec<u8>,
 ) -> Result<Height, Status> {
-    let (mut certified, mut dropped) = (reads.engine.certified.clone(), reads.engine.dropped());
+    let mut certified = reads.engine.certified.clone();
+    let mut dropped = reads.engine.dropped();
     let mut refusal = reads.engine.submit(client, ItemKind::Event, bytes).await.err();
     loop {
         // Another copy may have enrolled the agent in a block that is not certified yet.
@@ -175,7 +177,8 @@ async fn decide(
             return Err(status::from_refusal(&refusal));
         }
         certified.borrow_and_update();
-        let (key, kid) = (keys::agent(&enrolment.path), enrolment.kid);
+        let key = keys::agent(&enrolment.path);
+        let kid = enrolment.kid;
         let find = move |view: &CertifiedView| {
             let version = view.version(0)?;
             let agent = read::<AgentRow>(&version, &key)?;

@@ -137,7 +137,7 @@ fn read_page(view: &CertifiedView, start: ItemPosition, protocol: Protocol) -> R
         let audience = Audience::CHAIN;
         entries.push(FeedEntry { index: None, topic: None, fields: FilterFields::default(), audience, data });
     }
-    let time_ms = decision.time_us.get() / 1000;
+    let time_ms = decision.time_us.ms();
     let mut reader = BlockReader::new(view, height, time_ms)?;
     if reader.leaf_count() as u64 != decision.outbox.count.get() {
         return Err(missing_data(format!("the outbound records of height {height}")));

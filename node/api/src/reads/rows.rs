@@ -91,7 +91,8 @@ impl ClientView {
                 let id = keys::subtree(space, scope);
                 let paths = PATH_SPACES.contains(&space).then(|| paths_of(space, scope));
                 for (start, end) in [keys::whole(id.clone())].into_iter().chain(paths) {
-                    let (from, below) = (from.max(&start), below.min(&end));
+                    let from = from.max(&start);
+                    let below = below.min(&end);
                     if from < below && self.sees(&Audience::of_subtree(&id)) {
                         ranges.push((from.to_vec(), below.to_vec()));
                     }

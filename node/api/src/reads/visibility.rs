@@ -111,7 +111,8 @@ impl Audience {
 
     fn of_event(event: &BareEvent) -> Self {
         let event = event.event();
-        let (tenant, device) = (event.tenant.clone(), event.device_id.clone());
+        let tenant = event.tenant.clone();
+        let device = event.device_id.clone();
         let event_type = event.r#type.clone();
         let owner =
             Owner::Event { tenant, clearance: event.clearance, layer: event.layer, device, event_type };

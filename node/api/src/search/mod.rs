@@ -44,7 +44,8 @@ pub(crate) async fn find(
     rights.set_object(describe(&filter));
     let from = parse_cursor(&request.page_token).map_err(|refusal| status::from_refusal(&refusal))?;
     let limit = page_size(request.page_size);
-    let (tenant, case) = (filter.tenant.clone(), filter.correlation_id.clone());
+    let tenant = filter.tenant.clone();
+    let case = filter.correlation_id.clone();
     let only_case =
         pb::Filter { tenant: tenant.clone(), correlation_id: case.clone(), ..pb::Filter::default() };
     if request.oldest_first && !case.is_empty() && filter == only_case {
@@ -121,7 +122,7 @@ impl ClientView {
     pub(crate) fn searched(&self, complete_since_ms: Option<u64>) -> pb::AsOf {
         pb::AsOf {
             height: self.certified.height.get(),
-            time: at(self.certified.time_us.get() / 1000),
+            time: at(self.certified.time_us.ms()),
             unproven: vec!["all".into()],
             complete_since: complete_since_ms.and_then(at),
             ..Default::default()
@@ -209,7 +210,8 @@ impl ClientView {
         position: ItemPosition,
         transaction: &Transaction,
     ) -> Result<Option<pb::Item>, ReadError> {
-        let (state, height) = (&self.engine.state, position.height);
+        let state = &self.engine.state;
+        let height = position.height;
         if !self.sees(&Audience::of_transaction(transaction)) {
             return Ok(None);
         }

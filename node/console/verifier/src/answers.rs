@@ -21,7 +21,7 @@ use crate::request::Fields;
 
 /// Adds the height and time at which a value is proven.
 pub(crate) fn proven(decision: &Decision, value: &Value) -> Value {
-    json!({ "value": value, "height": decision.height.get(), "time_ms": decision.time_us.get() / 1000 })
+    json!({ "value": value, "height": decision.height.get(), "time_ms": decision.time_us.ms() })
 }
 
 /// Reads the only field of a rule that is the node's word.

@@ -72,7 +72,7 @@ pub(crate) fn presence(follower: &mut Follower, request: Fields<'_>) -> Result<V
 }
 
 fn time_ms(heartbeat: &HeartbeatStatement) -> u64 {
-    heartbeat.time_us.get() / 1000
+    heartbeat.time_us.ms()
 }
 
 /// Returns the times of the heartbeats that count.

@@ -57,7 +57,8 @@ impl MempoolTask {
     /// Starts the machine from the stores.
     pub(crate) fn new(shared: Arc<Shared>, handle: EngineHandle) -> Self {
         let (machine, effects) = BatchMachine::start(recover(&shared));
-        let (submitters, finality) = (Vec::new(), Finality::default());
+        let submitters = Vec::new();
+        let finality = Finality::default();
         let mut task = Self { shared, machine, handle, submitters, unsettled: false, finality };
         task.perform_all(effects);
         task
@@ -79,7 +80,8 @@ impl MempoolTask {
                 self.handle(message);
             }
             self.step(Input::Poll);
-            let (shared, now) = (&self.shared, clock::monotonic());
+            let shared = &self.shared;
+            let now = clock::monotonic();
             self.finality.on_certified(shared.certified_height(), now, &shared.metrics.finality);
             if Instant::now() >= next_oldest {
                 next_oldest = Instant::now() + OLDEST_INTERVAL;
@@ -102,7 +104,7 @@ impl MempoolTask {
                 // The store may be ahead of the pool, whose undecided events would then count twice.
                 let state = &self.shared.state;
                 let rows = state.at(self.machine.applied_height()).unwrap_or_else(|_| state.current());
-                let limited = self.machine.limit(&rows, clock::now().get() / 1000, &mut items);
+                let limited = self.machine.limit(&rows, clock::now().ms(), &mut items);
                 if self.shared.or_halt(limited.map_err(StateError::from)).is_some() {
                     self.submitters = submitters;
                     self.step(Input::Submit(items));

@@ -362,7 +362,7 @@ impl Cluster {
     /// A signed event of the producer, dated now.
     pub fn event(&self, seq: u64) -> Vec<u8> {
         let mut event = cybermesh_fixtures::events::anomaly(&self.producer, seq);
-        event.created_at_ms = now().get() / 1000;
+        event.created_at_ms = now().ms();
         cybermesh_fixtures::events::signed(&event, &self.producer)
     }
 

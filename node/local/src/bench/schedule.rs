@@ -51,7 +51,8 @@ pub(super) fn sign(
     producers: &mut [Producer],
     load: Load,
 ) -> Result<Vec<Vec<ScheduledBundle>>, Failure> {
-    let (count, producer_count) = (load.rate.saturating_mul(load.seconds), producers.len());
+    let count = load.rate.saturating_mul(load.seconds);
+    let producer_count = producers.len();
     if load.bytes(producer_count as u64) > BYTES_MAX {
         let what = "the events of one round would need more than 4 GiB of memory";
         return Err(Failure::usage(what, "lower --seconds or --rate"));
@@ -106,7 +107,8 @@ fn bundle(
     mut arrivals: impl Iterator<Item = (Duration, Event)>,
     fixed: Option<u64>,
 ) -> Result<Vec<ScheduledBundle>, Failure> {
-    let (size, kid) = (BundleSize::MAX.at_most(fixed, None), producer.keys.key_list().kid());
+    let size = BundleSize::MAX.at_most(fixed, None);
+    let kid = producer.keys.key_list().kid();
     let mut waiting: Vec<(Duration, UnsignedEvent)> = Vec::new();
     let mut bundles: Vec<ScheduledBundle> = Vec::new();
     loop {

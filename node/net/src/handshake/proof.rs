@@ -56,7 +56,8 @@ impl Side {
 
 /// Encodes the first message of each side.
 pub(super) fn greeting(chain: ChainId, Program { build, supported }: &Program) -> Vec<u8> {
-    let (min, max) = (supported.min.to_be_bytes(), supported.max.to_be_bytes());
+    let min = supported.min.to_be_bytes();
+    let max = supported.max.to_be_bytes();
     let parts: [&[u8]; 5] = [&[VERSION], chain.0.as_bytes(), &min, &max, build.as_bytes()];
     let mut bytes = parts.concat();
     bytes.resize(GREETING_BYTES, 0);

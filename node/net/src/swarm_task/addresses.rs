@@ -101,7 +101,8 @@ impl AddressExchange {
         if self.is_saved || self.saving.as_ref().is_some_and(|saving| !saving.is_finished()) {
             return;
         }
-        let (file, bytes) = (file.clone(), self.book.save());
+        let file = file.clone();
+        let bytes = self.book.save();
         self.is_saved = true;
         self.saving = Some(spawn_blocking(move || {
             if let Err(error) = write(&file, &bytes) {

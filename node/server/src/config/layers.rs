@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use cybermesh_proto::Code;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use toml::{Table, Value};
 
 use super::nearest::nearest;
@@ -25,23 +25,20 @@ const BUFFERS_PER_LIMIT_MIN: u64 = 16;
 
 impl Config {
     /// Loads the configuration from a file, the environment of the process, and `flags`.
-    pub fn load(file: &Path, flags: &[(String, String)]) -> Result<Self, SetupError> {
+    pub fn load(file: &Path, flags: &[(String, String)]) -> Result<Self, Failure> {
         Ok(Self::load_with_trust(file, flags)?.0)
     }
 
     /// Also returns whether `keys.passphrase_command` may run: it must not come from a file that another user can write.
-    pub(crate) fn load_with_trust(
-        file: &Path,
-        flags: &[(String, String)],
-    ) -> Result<(Self, bool), SetupError> {
-        let failed = |error| SetupError::file(file, &error);
+    pub(crate) fn load_with_trust(file: &Path, flags: &[(String, String)]) -> Result<(Self, bool), Failure> {
+        let failed = |error| Failure::home_file(file, &error);
         // Owner and text come from one descriptor, so that nobody can swap the file between them.
         let opened = std::fs::File::open(file).map_err(failed)?;
         let metadata = opened.metadata().map_err(failed)?;
         let size = metadata.len();
         if size > FILE_BYTES_MAX {
             let what = format!("{} is too large", file.display());
-            return Err(SetupError::new(Code::ConfigField, what, format!("the file has {size} bytes")));
+            return Err(Failure::setup(Code::ConfigField, what, format!("the file has {size} bytes")));
         }
         let text = std::io::read_to_string(opened).map_err(failed)?;
         let variables = std::env::vars_os().filter_map(|(name, value)| {
@@ -59,37 +56,33 @@ impl Config {
         Ok((config, is_trusted))
     }
 
-    fn check_advertised(&self) -> Result<(), SetupError> {
+    fn check_advertised(&self) -> Result<(), Failure> {
         if self.network.advertise.is_none_or(cybermesh_net::is_announceable) {
             return Ok(());
         }
         let note = "peers dial no loopback, link-local, unspecified or multicast address; set the address that they reach";
-        Err(SetupError::new(Code::ConfigField, "network.advertise cannot be announced", note))
+        Err(Failure::setup(Code::ConfigField, "network.advertise cannot be announced", note))
     }
 
     /// The size limit counts the write buffers, which no pruning shrinks. Large buffers would erase the history.
-    fn check_size_limit(&self) -> Result<(), SetupError> {
+    fn check_size_limit(&self) -> Result<(), Failure> {
         let needed_mib = BUFFERS_PER_LIMIT_MIN * self.storage.buffer_mib.get();
         if self.storage.max_gib.is_none_or(|gib| gib.get() * 1024 >= needed_mib) {
             return Ok(());
         }
         let note = format!("raise it to {BUFFERS_PER_LIMIT_MIN} write buffers, or lower storage.buffer_mib");
-        Err(SetupError::new(Code::ConfigField, "storage.max_gib leaves too little space for history", note))
+        Err(Failure::setup(Code::ConfigField, "storage.max_gib leaves too little space for history", note))
     }
 
     /// An idle leader has to propose before its view times out, or an idle cluster decides no block.
-    fn check_idle_pause(&self) -> Result<(), SetupError> {
+    fn check_idle_pause(&self) -> Result<(), Failure> {
         let core = &self.core;
         let pause = core.idle_block_ms.get().saturating_add(core.settling_block_ms.get());
         if pause < core.base_idle_ms.get().min(core.timeout_max_ms.get()) {
             return Ok(());
         }
         let note = "set core.base_idle_ms and core.timeout_max_ms above the sum of core.idle_block_ms and core.settling_block_ms";
-        Err(SetupError::new(
-            Code::ConfigField,
-            "idle views would time out before their leader proposes",
-            note,
-        ))
+        Err(Failure::setup(Code::ConfigField, "idle views would time out before their leader proposes", note))
     }
 
     /// Builds the configuration from the text of a file, environment variables and flags.
@@ -97,7 +90,7 @@ impl Config {
         file: &str,
         variables: impl IntoIterator<Item = (String, String)>,
         flags: &[(String, String)],
-    ) -> Result<Self, SetupError> {
+    ) -> Result<Self, Failure> {
         let mut assignments = file_assignments(file)?;
         let variables: BTreeMap<_, _> = variables.into_iter().collect();
         replaced::check_variables(variables.keys())?;
@@ -148,12 +141,12 @@ struct Assignment {
     origin: Origin,
 }
 
-fn file_assignments(text: &str) -> Result<Vec<Assignment>, SetupError> {
+fn file_assignments(text: &str) -> Result<Vec<Assignment>, Failure> {
     let table: Table = text.parse().map_err(|error: toml::de::Error| {
         // The parser's own message quotes the line, which may contain a secret.
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count() + 1;
-        SetupError::new(Code::ConfigField, format!("config.toml, line {line}"), "invalid TOML")
+        Failure::setup(Code::ConfigField, format!("config.toml, line {line}"), "invalid TOML")
     })?;
     let mut assignments = Vec::new();
     for (section, value) in table {
@@ -185,14 +178,14 @@ fn environment_assignments(variables: BTreeMap<String, String>) -> Vec<Assignmen
     assignments
 }
 
-fn unknown(name: &str, written: &str) -> SetupError {
+fn unknown(name: &str, written: &str) -> Failure {
     let note = match nearest(name, KEYS.iter().map(|key| key.name)) {
         Some(known) => format!("did you mean {known}?"),
         None => "`cybermesh config show` lists all settings".to_owned(),
     };
     // The name is truncated, because a long name may be a misplaced value.
     let written: String = written.chars().take(80).collect();
-    SetupError::new(Code::ConfigField, format!("{written} is not a setting"), note)
+    Failure::setup(Code::ConfigField, format!("{written} is not a setting"), note)
 }
 
 /// Converts a TOML value to the syntax of environment variables. The function returns `None` for types that
@@ -212,7 +205,7 @@ fn as_text(value: &Value) -> Option<String> {
 }
 
 /// A `config.toml` with these settings, by section.
-pub(crate) fn file_text(settings: &[(String, String)]) -> Result<String, SetupError> {
+pub(crate) fn file_text(settings: &[(String, String)]) -> Result<String, Failure> {
     for (name, _) in settings {
         if !KEYS.iter().any(|key| key.name == name) {
             return Err(unknown(name, name));
@@ -248,7 +241,10 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for (buffer_mib, refused) in [(64, None), (65, Some(Code::ConfigField))] {
             std::fs::write(&file, format!("[storage]\nmax_gib = 1\nbuffer_mib = {buffer_mib}\n")).unwrap();
-            assert_eq!(Config::load(file.path(), &[]).err().map(|error| error.refusal.code), refused);
+            assert_eq!(
+                Config::load(file.path(), &[]).err().map(|error| error.refusal_code().unwrap()),
+                refused
+            );
         }
     }
 

@@ -2,7 +2,7 @@
 
 use cybermesh_proto::Code;
 
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 
 /// Variables that look like settings but have no direct counterpart, with their replacements. A final `*` stands
 /// for any ending. `docs/reference/configuration.md` has the same table.
@@ -23,7 +23,7 @@ const REPLACED: &[(&str, &str)] = &[
 ];
 
 /// Fails if any of these variables is replaced. An ignored variable would let the operator believe that it is in force.
-pub(super) fn check_variables<'a>(variables: impl Iterator<Item = &'a String>) -> Result<(), SetupError> {
+pub(super) fn check_variables<'a>(variables: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
     let mut uses = Vec::new();
     for variable in variables {
         let matches = |pattern: &str| match pattern.strip_suffix('*') {
@@ -38,7 +38,7 @@ pub(super) fn check_variables<'a>(variables: impl Iterator<Item = &'a String>) -
         return Ok(());
     }
     let what = format!("the environment has variables without effect ({})", uses.join("; "));
-    Err(SetupError::new(Code::ConfigField, what, "unset them, and use their replacements"))
+    Err(Failure::setup(Code::ConfigField, what, "unset them, and use their replacements"))
 }
 
 #[cfg(test)]

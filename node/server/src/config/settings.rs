@@ -11,7 +11,7 @@ use cybermesh_net::AllowedIps;
 use cybermesh_node_api::access::AccessSettings;
 use cybermesh_proto::ChainId;
 use cybermesh_proto::wire::Text;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::logs::{Levels, LogFormat};
 use cybermesh_service::tls::{Kem, KeyExchange, PqcMode};
 use jsonwebtoken::Algorithm;
@@ -43,7 +43,7 @@ macro_rules! settings {
         },)+)+];
 
         impl Config {
-            pub(super) fn read(values: Values) -> Result<Self, SetupError> {
+            pub(super) fn read(values: Values) -> Result<Self, Failure> {
                 Ok(Self {
                     $($section: $Section {
                         $($key: values.read(concat!(stringify!($section), ".", stringify!($key)), $default)?,)+

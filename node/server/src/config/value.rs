@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cybermesh_net::AllowedIps;
 use cybermesh_proto::{ChainId, Code, Digest};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::logs::{Levels, LogFormat};
 use serde_json::{Value, json};
 
@@ -396,10 +396,10 @@ impl Origin {
 pub(super) struct Values(pub(super) BTreeMap<&'static str, (String, Origin)>);
 
 impl Values {
-    pub(super) fn read<T: Setting>(&self, name: &'static str, default: &str) -> Result<T, SetupError> {
+    pub(super) fn read<T: Setting>(&self, name: &'static str, default: &str) -> Result<T, Failure> {
         T::parse(self.text(name).unwrap_or(default)).ok_or_else(|| {
             let what = format!("{} has an invalid value", self.origin(name).spelling(name));
-            SetupError::new(Code::ConfigField, what, format!("expected {}", T::form()))
+            Failure::setup(Code::ConfigField, what, format!("expected {}", T::form()))
         })
     }
 

@@ -128,7 +128,8 @@ fn check_certificate(certificate: &Certificate) -> Check {
     let end = Duration::from_millis(certificate.expires_ms);
     let now = Duration::from_millis(now_ms());
     let seen = format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.expires_ms));
-    let (remedy, command) = ("replace the certificate, and restart the node", CERTIFICATE_HELP);
+    let remedy = "replace the certificate, and restart the node";
+    let command = CERTIFICATE_HELP;
     match end.checked_sub(now) {
         None => Check::failed("certificate", seen, remedy, command),
         Some(left) if left < RENEWAL_PERIOD => Check::warning("certificate", seen, remedy, command),

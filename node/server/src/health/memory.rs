@@ -87,7 +87,8 @@ impl TreeLimits {
         let (most, each) = FLEET_BYTES;
         let others = OTHER_BYTES + most.min(self.agents * each);
         let needed = self.bytes().saturating_add(cache_bytes).saturating_add(others);
-        let (need, have) = (size(needed), size(available));
+        let need = size(needed);
+        let have = size(available);
         let seen = format!("with all tenants at their limits the node needs {need}, and it has {have}");
         if needed <= available {
             return Check::passed("memory", seen);

@@ -137,7 +137,8 @@ impl Gauges {
             for (meter, rate) in [(events, quota.events), (bytes, quota.bytes)] {
                 let Some(meter) = meter.filter(|meter| Some(meter.rate) == rate) else { continue };
                 let (_, percent) = meter.recent(now_ms);
-                let (policy, number) = (account.policy.to_string(), (position + 1).to_string());
+                let policy = account.policy.to_string();
+                let number = (position + 1).to_string();
                 highest = highest.max(rows.raise(&self.usage, [tenant, &policy, &number], percent));
             }
         }

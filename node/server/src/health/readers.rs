@@ -22,7 +22,8 @@ pub(super) fn counter(
     let ending = added(registry, IntGauge::new(ENDING_READERS, "Readers with at most one period left")?)?;
     let state = state.clone();
     Ok(move || {
-        let (version, now) = (state.current(), now_ms());
+        let version = state.current();
+        let now = now_ms();
         let mut found = Vec::new();
         let counted = for_each_row(&version, |tenant, reader: Reader| {
             if !reader.periods.is_empty() {

@@ -29,9 +29,11 @@ pub(super) fn counter(
     let rules =
         IntGaugeVec::new(Opts::new("cybermesh_rules", "Rules in force"), &["tenant", "action", "origin"])?;
     registry.register(Box::new(rules.clone()))?;
-    let (state, due) = (state.clone(), Mutex::new(Instant::now()));
+    let state = state.clone();
+    let due = Mutex::new(Instant::now());
     Ok(move || {
-        let (mut due, begin) = (due.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut due = due.lock().unwrap_or_else(PoisonError::into_inner);
+        let begin = Instant::now();
         if begin < *due {
             return;
         }

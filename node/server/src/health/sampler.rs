@@ -48,8 +48,9 @@ pub(crate) fn count_rows(
 ) -> prometheus::Result<impl Future<Output = Result<(), String>> + use<>> {
     let count_rules = rules::counter(state, registry)?;
     let count_readers = readers::counter(state, registry)?;
-    let (count_agents, gauges, state) =
-        (fleet::counter(state, registry)?, Gauges::new(registry)?, state.clone());
+    let count_agents = fleet::counter(state, registry)?;
+    let gauges = Gauges::new(registry)?;
+    let state = state.clone();
     Ok(repeat(ROWS_INTERVAL, stopped, move || {
         count_agents();
         count_rules();

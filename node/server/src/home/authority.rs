@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use cybermesh_keys::{decrypt_block, encrypt_block};
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::tls::TlsSettings;
 use rcgen::{
@@ -49,11 +49,7 @@ pub struct Authority {
 
 impl Authority {
     /// Creates a CA, and writes its certificate next to its key.
-    pub(super) fn make(
-        key_file: &Path,
-        network: &str,
-        protection: &KeyProtection,
-    ) -> Result<Self, SetupError> {
+    pub(super) fn make(key_file: &Path, network: &str, protection: &KeyProtection) -> Result<Self, Failure> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params =
             certificate_params(ago(DAY), AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;
@@ -62,9 +58,8 @@ impl Authority {
         let certificate = params.self_signed(&key).map_err(failed)?.pem();
         let private = match protection {
             KeyProtection::Unencrypted => key.serialize_pem(),
-            KeyProtection::Passphrase { text, .. } => {
-                encrypt_block(key.serialized_der(), text).map_err(|error| SetupError::key(key_file, error))?
-            }
+            KeyProtection::Passphrase { text, .. } => encrypt_block(key.serialized_der(), text)
+                .map_err(|error| Failure::key_file(key_file, error))?,
         };
         key_file.parent().map(layout::make_folder).transpose()?;
         layout::write_new(key_file, Zeroizing::new(private).as_bytes(), Readers::Owner)?;
@@ -73,33 +68,33 @@ impl Authority {
     }
 
     /// Opens a CA from its key file. The function calls `passphrase` only if the key is encrypted.
-    pub fn open<E: From<SetupError>>(
+    pub fn open(
         key_file: &Path,
-        passphrase: impl FnOnce() -> Result<String, E>,
-    ) -> Result<Self, E> {
+        passphrase: impl FnOnce() -> Result<String, Failure>,
+    ) -> Result<Self, Failure> {
         layout::check_private(key_file)?;
         let text = Zeroizing::new(read_text(key_file)?);
         let key = if text.contains("ENCRYPTED") {
             let opened =
-                decrypt_block(&text, &passphrase()?).map_err(|error| SetupError::key(key_file, error))?;
+                decrypt_block(&text, &passphrase()?).map_err(|error| Failure::key_file(key_file, error))?;
             KeyPair::try_from(opened.as_slice())
         } else {
             KeyPair::from_pem(&text)
         };
         let malformed = |_| {
             let refusal = Refusal::new(Code::KeyFileFormat, "the file is not the private key of a CA");
-            SetupError::key(key_file, refusal.into())
+            Failure::key_file(key_file, refusal.into())
         };
-        Ok(Self::of(key.map_err(malformed)?, &key_file.with_extension("crt"))?)
+        Self::of(key.map_err(malformed)?, &key_file.with_extension("crt"))
     }
 
-    fn of(key: KeyPair, certificate_file: &Path) -> Result<Self, SetupError> {
+    fn of(key: KeyPair, certificate_file: &Path) -> Result<Self, Failure> {
         let certificate = read_text(certificate_file)?;
         let (_, pem) = parse_x509_pem(certificate.as_bytes()).map_err(failed)?;
         let same_key = pem.parse_x509().map_err(failed)?.public_key().raw == key.subject_public_key_info();
         if !same_key {
             let what = format!("{} is the certificate of another key", certificate_file.display());
-            return Err(SetupError::new(
+            return Err(Failure::setup(
                 Code::ConfigHome,
                 what,
                 "the key and the certificate of a CA must match",
@@ -110,12 +105,12 @@ impl Authority {
 
     /// Issues a certificate into a new directory: a node certificate for `hosts`, or a client certificate if
     /// `hosts` is empty.
-    pub fn issue(&self, folder: &Path, name: &str, hosts: &[String]) -> Result<(), SetupError> {
+    pub fn issue(&self, folder: &Path, name: &str, hosts: &[String]) -> Result<(), Failure> {
         self.issue_from(ago(if hosts.is_empty() { CLIENT_BACKDATING } else { DAY }), folder, name, hosts)
     }
 
     /// Issues a client certificate that begins after the revocation of its principal at `revoked_ms`.
-    pub fn issue_after(&self, revoked_ms: u64, folder: &Path, name: &str) -> Result<(), SetupError> {
+    pub fn issue_after(&self, revoked_ms: u64, folder: &Path, name: &str) -> Result<(), Failure> {
         // A certificate states its times in whole seconds.
         let first_valid = Duration::from_secs(revoked_ms / 1000 + 1);
         self.issue_from(ago(CLIENT_BACKDATING).max(first_valid), folder, name, &[])
@@ -127,7 +122,7 @@ impl Authority {
         folder: &Path,
         name: &str,
         hosts: &[String],
-    ) -> Result<(), SetupError> {
+    ) -> Result<(), Failure> {
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = self.sign(start, &key, name, hosts)?;
         let files = TlsSettings::in_directory(folder);
@@ -139,7 +134,7 @@ impl Authority {
     }
 
     /// Returns a certificate for a key that stays on the node's machine.
-    pub(super) fn certify(&self, key: &PublicKey, node: &NodePlan) -> Result<String, SetupError> {
+    pub(super) fn certify(&self, key: &PublicKey, node: &NodePlan) -> Result<String, Failure> {
         self.sign(ago(DAY), key, &node.name, &node.hosts())
     }
 
@@ -149,7 +144,7 @@ impl Authority {
         key: &impl PublicKeyData,
         name: &str,
         hosts: &[String],
-    ) -> Result<String, SetupError> {
+    ) -> Result<String, Failure> {
         let mut params = certificate_params(start, ISSUED_DAYS, name, hosts.to_vec())?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
@@ -162,7 +157,7 @@ impl Authority {
 }
 
 /// Returns a certificate request in the name of `owner`, signed by the key in a file. The function creates a missing key.
-pub(super) fn request(key_file: &Path, owner: &str) -> Result<String, SetupError> {
+pub(super) fn request(key_file: &Path, owner: &str) -> Result<String, Failure> {
     if !key_file.exists() {
         key_file.parent().map(layout::make_folder).transpose()?;
         let text = Zeroizing::new(KeyPair::generate().map_err(failed)?.serialize_pem());
@@ -198,10 +193,10 @@ fn certificate_params(
     days: u32,
     name: &str,
     hosts: Vec<String>,
-) -> Result<CertificateParams, SetupError> {
+) -> Result<CertificateParams, Failure> {
     if let Some(wrong) = hosts.iter().find(|host| ServerName::try_from(host.as_str()).is_err()) {
         let note = "a host is a name or an IP address, without a port";
-        return Err(SetupError::new(Code::ConfigField, format!("{wrong} is not a valid host"), note));
+        return Err(Failure::setup(Code::ConfigField, format!("{wrong} is not a valid host"), note));
     }
     let mut params = CertificateParams::new(hosts).map_err(failed)?;
     params.distinguished_name = common_name(name);
@@ -211,13 +206,13 @@ fn certificate_params(
     Ok(params)
 }
 
-fn read_text(file: &Path) -> Result<String, SetupError> {
+fn read_text(file: &Path) -> Result<String, Failure> {
     let text = String::from_utf8(layout::read(file, PEM_BYTES_MAX)?);
     text.map_err(|_| {
-        SetupError::new(Code::ConfigHome, format!("{} is not a PEM file", file.display()), "invalid UTF-8")
+        Failure::setup(Code::ConfigHome, format!("{} is not a PEM file", file.display()), "invalid UTF-8")
     })
 }
 
-fn failed(cause: impl std::fmt::Display) -> SetupError {
-    SetupError::new(Code::ConfigHome, "cannot create a certificate", cause.to_string())
+fn failed(cause: impl std::fmt::Display) -> Failure {
+    Failure::setup(Code::ConfigHome, "cannot create a certificate", cause.to_string())
 }

@@ -24,7 +24,7 @@ use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::tls::TlsSettings;
 use rcgen::PublicKeyData as _;
 use rustls::pki_types::ServerName;
@@ -83,14 +83,14 @@ pub struct Card {
 }
 
 impl CardPlan {
-    fn node(&self) -> Result<NodePlan, SetupError> {
+    fn node(&self) -> Result<NodePlan, Failure> {
         check_file_name(&self.name)?;
         let bracketed = self.host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         let is_host = ServerName::try_from(bracketed.unwrap_or(&self.host)).is_ok()
             && bracketed.is_some() == self.host.contains(':');
         if !is_host || !(1..=u16::MAX - 3).contains(&self.port) {
             let note = "a host is a name, an IPv4 address or an IPv6 address in brackets, and a node needs four ports";
-            return Err(SetupError::new(Code::ConfigField, "the host or the port is invalid", note));
+            return Err(Failure::setup(Code::ConfigField, "the host or the port is invalid", note));
         }
         let local = NodePlan { name: self.name.clone(), ..NodePlan::local(0, self.port) };
         Ok(local.at_host(&self.host).with_public_api())
@@ -114,7 +114,7 @@ impl CardFile {
 
 impl Card {
     /// Reads and verifies a card of this network.
-    pub fn read(file: &Path, network: &str) -> Result<Self, SetupError> {
+    pub fn read(file: &Path, network: &str) -> Result<Self, Failure> {
         let invalid = |note: &str| refused(file, Code::CardInvalid, note);
         let malformed = |error| invalid(&format!("the file is not a card: {error}"));
         let bytes = layout::read(file, CARD_BYTES_MAX)?;
@@ -132,7 +132,7 @@ impl Card {
         }
         let tls_key = authority::requested_key(&card.tls_request, &card.keys.kid);
         let tls_key = tls_key.ok_or_else(|| invalid("the TLS key has not signed for this validator"))?;
-        let node = card.node.node().map_err(|error| invalid(&error.refusal.note))?;
+        let node = card.node.node().map_err(|error| invalid(error.note()))?;
         let validator = card.keys.validator(&node.name).map_err(|error| invalid(&error.to_string()))?;
         if card.node.network != network {
             let note =
@@ -149,15 +149,15 @@ impl Card {
     }
 
     /// Writes the card and a new certificate into a public folder.
-    fn publish(&self, public: &Path, authority: &Authority) -> Result<(), SetupError> {
+    fn publish(&self, public: &Path, authority: &Authority) -> Result<(), Failure> {
         let (card, certificate) = Self::files(public, &self.node.name);
         layout::replace_public(&certificate, authority.certify(&self.tls_key, &self.node)?.as_bytes())?;
         layout::replace_public(&card, &self.bytes)
     }
 }
 
-pub(super) fn refused(file: &Path, code: Code, note: impl Into<String>) -> SetupError {
-    SetupError::new(code, format!("the card {} is refused", file.display()), note)
+pub(super) fn refused(file: &Path, code: Code, note: impl Into<String>) -> Failure {
+    Failure::setup(code, format!("the card {} is refused", file.display()), note)
 }
 
 /// Writes the card of a home. The function creates the keys that the home lacks, and keeps the others.
@@ -166,19 +166,19 @@ pub fn make_card(
     plan: &CardPlan,
     protection: &KeyProtection,
     out: &Path,
-) -> Result<Card, SetupError> {
+) -> Result<Card, Failure> {
     plan.node()?;
     let file = home.join(KEY);
     let keys = if file.exists() {
-        open_keys(&file, || Ok::<_, SetupError>(protection.passphrase().to_owned()))?
+        open_keys(&file, || Ok::<_, Failure>(protection.passphrase().to_owned()))?
     } else {
         let (keys, _) = new_keys(&file, KeyRole::Validator, Algorithm::MlDsa44, protection)?;
         layout::make_folder(&Data::of(home).folder)?;
         layout::replace_public(&home.join(UNUSED), b"the keys of this home have never signed\n")?;
         keys
     };
-    let unusable = |error| SetupError::key(&file, error);
-    let unwritable = |error: serde_json::Error| SetupError::file(out, &error.into());
+    let unusable = |error| Failure::key_file(&file, error);
+    let unwritable = |error: serde_json::Error| Failure::home_file(out, &error.into());
     let public = PublicKeys::of(&keys).map_err(unusable)?;
     let tls_request = authority::request(&TlsSettings::in_directory(&home.join(TLS)).key, &public.kid)?;
     let mut card =
@@ -200,7 +200,7 @@ pub fn combine_cards(
     cards: &[Card],
     administrators: Vec<KeyList>,
     producers: Vec<(KeyList, ProducerPlan)>,
-) -> Result<TrustedGenesis, SetupError> {
+) -> Result<TrustedGenesis, Failure> {
     check_distinct(cards)?;
     let plan = ClusterPlan { nodes: cards.iter().map(|card| card.node.clone()).collect(), ..plan };
     let validators = cards.iter().map(|card| card.validator.clone()).collect();
@@ -223,7 +223,7 @@ pub fn combine_cards(
 
 /// Refuses a card that shares its name, its address, its host or a key with an earlier card. A certificate names no
 /// port, so a second card with one host could pose as the first.
-fn check_distinct<'a>(cards: impl IntoIterator<Item = &'a Card>) -> Result<(), SetupError> {
+fn check_distinct<'a>(cards: impl IntoIterator<Item = &'a Card>) -> Result<(), Failure> {
     let mut owners = BTreeMap::new();
     for card in cards {
         let Validator { ed25519, ml_dsa_65, libp2p, .. } = &card.validator;
@@ -247,7 +247,7 @@ pub fn certify_card(
     genesis: &TrustedGenesis,
     file: &Path,
     authority: &Authority,
-) -> Result<Card, SetupError> {
+) -> Result<Card, Failure> {
     let network = genesis.genesis().network.as_str();
     let card = Card::read(file, network)?;
     let (earlier, _) = Card::files(public, &card.node.name);
@@ -255,7 +255,7 @@ pub fn certify_card(
         let note = format!("{} has other keys in {}", card.node.name, earlier.display());
         return Err(refused(file, Code::CardDuplicate, note));
     }
-    let unreadable = |error| SetupError::file(public, &error);
+    let unreadable = |error| Failure::home_file(public, &error);
     let mut others = Vec::new();
     for entry in fs::read_dir(public).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();

@@ -27,7 +27,7 @@ use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::limits::{BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX};
 use cybermesh_proto::wire::{Fixed, List, Text, encode_canonical};
 use cybermesh_proto::{Code, Digest, TimeUs};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::time::now_us;
 
 use super::authority::Authority;
@@ -51,19 +51,19 @@ pub const CLIENT_TOKEN: &str = "client.token";
 pub const OPERATOR_KEY: &str = "operator.key";
 
 /// Makes a cluster in a folder that is missing or empty.
-pub fn make_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
+pub fn make_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Failure> {
     in_new_folder(folder, || write_cluster(folder, plan))
 }
 
 /// Writes the files of a cluster into existing or new folders, and overwrites none. After a failure, the caller must remove them.
-pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, SetupError> {
+pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Failure> {
     let mut validators = Vec::new();
     let home = |node: &NodePlan| folder.join(&node.name);
     for node in &plan.nodes {
         check_file_name(&node.name)?;
         let file = home(node).join(KEY);
         let (keys, _) = new_keys(&file, KeyRole::Validator, Algorithm::MlDsa44, &plan.protection)?;
-        validators.push(keys.validator(&node.name).map_err(|error| SetupError::key(&file, error))?);
+        validators.push(keys.validator(&node.name).map_err(|error| Failure::key_file(&file, error))?);
     }
     let mut founders = Founders { validators, administrators: Vec::new(), producers: Vec::new() };
     let mut administrators = Vec::new();
@@ -112,7 +112,7 @@ pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Setup
     Ok(Cluster { genesis, nodes, administrators, producers, client: authority.map(|_| CLIENT.into()) })
 }
 
-fn new_key_list(file: &Path, role: KeyRole, protection: &KeyProtection) -> Result<KeyList, SetupError> {
+fn new_key_list(file: &Path, role: KeyRole, protection: &KeyProtection) -> Result<KeyList, Failure> {
     Ok(new_keys(file, role, Algorithm::MlDsa44, protection)?.0.key_list().clone())
 }
 
@@ -129,7 +129,7 @@ pub(super) fn found_chain(
     folder: &Path,
     plan: &ClusterPlan,
     founders: Founders,
-) -> Result<(TrustedGenesis, Option<Authority>), SetupError> {
+) -> Result<(TrustedGenesis, Option<Authority>), Failure> {
     let principals = first_principals(folder, plan)?;
     let (nonce, authority) = if plan.nodes.iter().any(NodePlan::serves_others) {
         let authority =
@@ -142,7 +142,7 @@ pub(super) fn found_chain(
     } else {
         (Fixed(new_nonce()?), None)
     };
-    let refused = |refusal| SetupError { what: "the genesis would be invalid".into(), refusal };
+    let refused = |refusal| Failure::caused("the genesis would be invalid", refusal);
     let genesis = genesis(plan, founders, principals, nonce)?;
     let genesis = TrustedGenesis::from_local(genesis, &Fast).map_err(refused)?;
     layout::write_new(&folder.join(GENESIS), &encode_canonical(genesis.genesis()), Readers::All)?;
@@ -162,7 +162,7 @@ fn genesis(
     founders: Founders,
     principals: Vec<FirstPrincipal>,
     nonce: Fixed<32>,
-) -> Result<Genesis, SetupError> {
+) -> Result<Genesis, Failure> {
     let validators =
         ValidatorSet::new(founders.validators).ok_or_else(|| invalid_genesis("too many validators"))?;
     let registry = founders.producers.into_iter().map(|(keys, producer)| registered(keys, &producer));
@@ -171,7 +171,7 @@ fn genesis(
     let protected = plan.protected.iter().map(|(kind, value)| {
         Ok(Protected { kind: text(kind, "a protected kind")?, value: text(value, "a protected subject")? })
     });
-    let mut protected = protected.collect::<Result<Vec<_>, SetupError>>()?;
+    let mut protected = protected.collect::<Result<Vec<_>, Failure>>()?;
     protected.sort();
     protected.dedup();
     let limits = plan.limits.unwrap_or_else(|| default_limits(validators.n()));
@@ -198,7 +198,7 @@ fn genesis(
 
 /// Writes the first API key, and makes that key and the client certificate of [`found_chain`] administrators.
 /// The further clients get their own roles.
-fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, SetupError> {
+fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, Failure> {
     let mut principals = Vec::new();
     let has_certificates = plan.nodes.iter().any(NodePlan::serves_others);
     for ClientPlan { name, role } in &plan.clients {
@@ -221,13 +221,13 @@ fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrinci
 }
 
 /// Writes a new API key into a client's folder, and returns the key's principal.
-fn write_api_key(folder: &Path, name: &str, role: &str) -> Result<FirstPrincipal, SetupError> {
+fn write_api_key(folder: &Path, name: &str, role: &str) -> Result<FirstPrincipal, Failure> {
     let (key, hash) = api_key(name, new_nonce()?);
     layout::write_new(&folder.join(CLIENT_TOKEN), format!("{key}\n").as_bytes(), Readers::Owner)?;
     principal(&format!("key:{name}"), role, vec![hash])
 }
 
-fn principal(name: &str, role: &str, api_keys: Vec<Digest>) -> Result<FirstPrincipal, SetupError> {
+fn principal(name: &str, role: &str, api_keys: Vec<Digest>) -> Result<FirstPrincipal, Failure> {
     Ok(FirstPrincipal {
         name: text(name, "a principal")?,
         grants: list(vec![Grant::unlimited(text(role, "a role")?)], "grants")?,
@@ -235,7 +235,7 @@ fn principal(name: &str, role: &str, api_keys: Vec<Digest>) -> Result<FirstPrinc
     })
 }
 
-fn registered(key_list: KeyList, plan: &ProducerPlan) -> Result<RegisteredKey, SetupError> {
+fn registered(key_list: KeyList, plan: &ProducerPlan) -> Result<RegisteredKey, Failure> {
     let mut types = plan.types.iter().map(|one| text(one, "an event type")).collect::<Result<Vec<_>, _>>()?;
     types.sort();
     let mut groups = plan.groups.iter().map(|group| text(group, "a group")).collect::<Result<Vec<_>, _>>()?;
@@ -266,7 +266,7 @@ fn default_limits(n: usize) -> Limits {
 
 /// Checks that a name is safe as a file name. Files are created before the genesis, which also checks names,
 /// is validated.
-pub(super) fn check_file_name(name: &str) -> Result<(), SetupError> {
+pub(super) fn check_file_name(name: &str) -> Result<(), Failure> {
     let valid = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !name.is_empty() && !name.starts_with('.') && name.bytes().all(valid) {
         return Ok(());
@@ -274,21 +274,21 @@ pub(super) fn check_file_name(name: &str) -> Result<(), SetupError> {
     Err(invalid_genesis("names of nodes and producers may contain only A-Z, a-z, 0-9, `.`, `_` and `-`"))
 }
 
-fn text<const MAX: usize>(value: &str, what: &str) -> Result<Text<MAX>, SetupError> {
+fn text<const MAX: usize>(value: &str, what: &str) -> Result<Text<MAX>, Failure> {
     let valid = Text::new(value).filter(|_| !value.is_empty());
     valid.ok_or_else(|| invalid_genesis(&format!("{what} is empty, too long or contains invalid characters")))
 }
 
-fn list<T, const MAX: usize>(items: Vec<T>, what: &str) -> Result<List<T, MAX>, SetupError> {
+fn list<T, const MAX: usize>(items: Vec<T>, what: &str) -> Result<List<T, MAX>, Failure> {
     List::new(items).ok_or_else(|| invalid_genesis(&format!("more than {MAX} {what}")))
 }
 
-pub(super) fn new_nonce() -> Result<[u8; 32], SetupError> {
+pub(super) fn new_nonce() -> Result<[u8; 32], Failure> {
     let mut nonce = [0; 32];
     getrandom::fill(&mut nonce).map_err(|error| invalid_genesis(&format!("getrandom failed: {error}")))?;
     Ok(nonce)
 }
 
-pub(super) fn invalid_genesis(note: &str) -> SetupError {
-    SetupError::new(Code::GenesisField, "the genesis would be invalid", note)
+pub(super) fn invalid_genesis(note: &str) -> Failure {
+    Failure::setup(Code::GenesisField, "the genesis would be invalid", note)
 }

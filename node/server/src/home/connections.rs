@@ -4,7 +4,7 @@ use cybermesh_net::{Member, PeerAddress, Settings};
 use cybermesh_node_api::program::PROGRAM;
 use cybermesh_proto::Code;
 use cybermesh_proto::wire::Fixed;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::tls::{Certificate, PqcMode, TlsSettings};
 
@@ -19,11 +19,11 @@ impl Home {
     }
 
     /// Returns the settings of the peer network.
-    pub fn network_settings(&self) -> Result<Settings, SetupError> {
+    pub fn network_settings(&self) -> Result<Settings, Failure> {
         let network = &self.config.network;
         let seed = self.keys.network_seed().ok_or_else(|| {
             let note = "create validator keys with `cybermesh init`";
-            SetupError::new(Code::ConfigHome, "the key file has no network key", note)
+            Failure::setup(Code::ConfigHome, "the key file has no network key", note)
         })?;
         Ok(Settings {
             chain: self.genesis.chain(),
@@ -44,7 +44,7 @@ impl Home {
 
 impl Home {
     /// Returns the configured TLS files of the API, or `None` if the API runs without TLS.
-    pub fn tls(&self) -> Result<Option<TlsSettings>, SetupError> {
+    pub fn tls(&self) -> Result<Option<TlsSettings>, Failure> {
         let api = &self.config.api;
         match (&api.tls_certificate, &api.tls_key, &api.client_ca) {
             (Some(certificate), Some(key), Some(client_ca)) => Ok(Some(TlsSettings {
@@ -55,7 +55,7 @@ impl Home {
             (None, None, None) if self.config.pqc.enabled == PqcMode::Require => {
                 let note =
                     "set api.tls_certificate, api.tls_key and api.client_ca, or set pqc.enabled to true";
-                Err(SetupError::new(
+                Err(Failure::setup(
                     Code::ConfigUnsafe,
                     "pqc.enabled is `require`, but the API has no TLS",
                     note,
@@ -64,25 +64,25 @@ impl Home {
             (None, None, None) => Ok(None),
             _ => {
                 let note = "set api.tls_certificate, api.tls_key and api.client_ca, or none of them";
-                Err(SetupError::new(Code::ConfigField, "TLS of the API is half configured", note))
+                Err(Failure::setup(Code::ConfigField, "TLS of the API is half configured", note))
             }
         }
     }
 
     /// Checks the addresses of gRPC and HTTP as their listeners will, without binding them.
-    pub(super) fn check_listeners(&self) -> Result<(), SetupError> {
+    pub(super) fn check_listeners(&self) -> Result<(), Failure> {
         for (setting, listen) in
             [("api.listen", self.config.api.listen), ("http.listen", self.config.http.listen)]
         {
             let checked = ApiSettings { listen, tls: self.tls()? }.check(setting);
-            checked.map_err(|refusal| SetupError { what: format!("{setting} is unsafe"), refusal })?;
+            checked.map_err(|refusal| Failure::caused(format!("{setting} is unsafe"), refusal))?;
         }
         Ok(())
     }
 
     /// Validates the TLS files and returns the certificate of the API.
-    pub(crate) fn certificate(&self) -> Result<Option<Certificate>, SetupError> {
-        let refused = |refusal| SetupError { what: "the API cannot use its certificate".into(), refusal };
+    pub(crate) fn certificate(&self) -> Result<Option<Certificate>, Failure> {
+        let refused = |refusal| Failure::caused("the API cannot use its certificate", refusal);
         self.tls()?.as_ref().map(TlsSettings::check).transpose().map_err(refused)
     }
 }

@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use cybermesh_proto::Code;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 
 use super::layout::{AUDIT, Data};
 use crate::config::Config;
@@ -19,13 +19,13 @@ const LAYERS_MAX: usize = 16;
 const CIPHERS: [&str; 3] = ["CRYPT-LUKS1-", "CRYPT-LUKS2-", "CRYPT-PLAIN-"];
 
 /// Refuses a home whose settings require an encryption that its data lacks.
-pub(super) fn require(home: &Path, config: &Config) -> Result<(), SetupError> {
+pub(super) fn require(home: &Path, config: &Config) -> Result<(), Failure> {
     if !config.storage.require_encryption {
         return Ok(());
     }
     check_encryption(home).map_err(|cause| {
         let note = format!("{cause}; move the data to dm-crypt, as docs/operating/storage.md shows");
-        SetupError::new(Code::ConfigHome, "storage.require_encryption is set, but not met", note)
+        Failure::setup(Code::ConfigHome, "storage.require_encryption is set, but not met", note)
     })
 }
 
@@ -55,7 +55,8 @@ fn mount_of(path: &Path) -> Option<String> {
 fn check_mount(sys: &Path, mount: &str) -> Option<Result<(), String>> {
     let number = mount.split(' ').nth(2)?;
     let mut fields = mount.split_once(" - ")?.1.split(' ');
-    let (kind, source) = (fields.next()?, fields.next()?.rsplit('/').next()?);
+    let kind = fields.next()?;
+    let source = fields.next()?.rsplit('/').next()?;
     let devices = if kind == "btrfs" && !source.is_empty() {
         // The device number of btrfs is anonymous, and its mount names only one of its devices.
         let is_source = |device: &PathBuf| device.ends_with(source) || text(device, "dm/name") == source;

@@ -15,9 +15,9 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_service::Failure;
 use cybermesh_service::files::PRIVATE;
 use cybermesh_service::tls::TlsSettings;
-use cybermesh_service::{Failure, SetupError};
 use zeroize::Zeroizing;
 
 use super::authority::PEM_BYTES_MAX;
@@ -45,17 +45,17 @@ pub struct InstallPlan<'a> {
 }
 
 /// Reads the genesis of a public folder, which must have the trusted hash.
-pub fn public_genesis(public: &Path, chain: ChainId) -> Result<TrustedGenesis, SetupError> {
+pub fn public_genesis(public: &Path, chain: ChainId) -> Result<TrustedGenesis, Failure> {
     let file = public.join(GENESIS);
     let what = format!("the genesis {} is refused", file.display());
     let refused = |refusal: Refusal| match refusal.code {
         // The message omits the file's hash, because an owner might pass it as the trusted one.
-        Code::GenesisOther => SetupError::new(
+        Code::GenesisOther => Failure::setup(
             refusal.code,
             what,
             "the file has another hash; ask the administrator for the hash again",
         ),
-        _ => SetupError { what, refusal },
+        _ => Failure::caused(what, refusal),
     };
     TrustedGenesis::open(&layout::read(&file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(refused)
 }
@@ -83,7 +83,7 @@ pub fn install_chain(
     })
 }
 
-fn copy_key(source: &Path, file: &Path) -> Result<(), SetupError> {
+fn copy_key(source: &Path, file: &Path) -> Result<(), Failure> {
     let bytes =
         Zeroizing::new(layout::read(&source.join(file.file_name().unwrap_or_default()), PEM_BYTES_MAX)?);
     file.parent().map(layout::make_folder).transpose()?;
@@ -99,9 +99,7 @@ fn complete(
     let is_installed = home.join(CONFIG).exists();
     if is_installed && layout::read(&home.join(GENESIS), GENESIS_BYTES_MAX)? != genesis {
         let what = format!("{} is the home of another chain", home.display());
-        return Err(
-            SetupError::new(Code::GenesisOther, what, "a new chain needs a new home with new keys").into()
-        );
+        return Err(Failure::setup(Code::GenesisOther, what, "a new chain needs a new home with new keys"));
     }
     let founders = founders(plan)?;
     let peers: Vec<_> =
@@ -126,7 +124,7 @@ fn complete(
             plan.joins_as.unwrap_or("the genesis"),
             file.display()
         );
-        SetupError::new(Code::CardNotInChain, what, "the card of this machine was left out or exchanged")
+        Failure::setup(Code::CardNotInChain, what, "the card of this machine was left out or exchanged")
     })?;
 
     install_certificate(home, plan, Card::files(plan.public, &card.node.name).1)?;
@@ -150,7 +148,7 @@ fn complete(
 }
 
 /// Returns the cards of the validators of the genesis.
-fn founders(plan: &InstallPlan<'_>) -> Result<Vec<Card>, SetupError> {
+fn founders(plan: &InstallPlan<'_>) -> Result<Vec<Card>, Failure> {
     let genesis = plan.genesis.genesis();
     let mut cards = Vec::new();
     for validator in genesis.validators.iter() {
@@ -169,19 +167,16 @@ fn founders(plan: &InstallPlan<'_>) -> Result<Vec<Card>, SetupError> {
 }
 
 /// Copies the node's certificate and the CA, if they fit the TLS key and the genesis.
-fn install_certificate(home: &Path, plan: &InstallPlan<'_>, certificate: PathBuf) -> Result<(), SetupError> {
+fn install_certificate(home: &Path, plan: &InstallPlan<'_>, certificate: PathBuf) -> Result<(), Failure> {
     let own = TlsSettings::in_directory(&home.join(TLS));
     let sent = TlsSettings { certificate, key: own.key, ..TlsSettings::in_directory(plan.public) };
     let authority = layout::read(&sent.authority, PEM_BYTES_MAX)?;
     let nonce = plan.genesis.genesis().nonce;
     if bind_authority(nonce.0, &authority) != nonce {
         let what = format!("{} is not the CA of this genesis", sent.authority.display());
-        return Err(SetupError::new(Code::GenesisOther, what, "the file was altered or exchanged"));
+        return Err(Failure::setup(Code::GenesisOther, what, "the file was altered or exchanged"));
     }
-    sent.check().map_err(|refusal| SetupError {
-        what: "the certificate does not fit this machine".into(),
-        refusal,
-    })?;
+    sent.check().map_err(|refusal| Failure::caused("the certificate does not fit this machine", refusal))?;
     layout::replace_public(&own.authority, &authority)?;
     layout::replace_public(&own.certificate, &layout::read(&sent.certificate, PEM_BYTES_MAX)?)
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::files::{PRIVATE, replace_with_mode, sync_folder_of};
 
 /// The settings of a node, in its home.
@@ -69,7 +69,7 @@ pub(super) enum Readers {
 }
 
 /// Creates a file, and syncs the file and its directory. The function fails if the file exists.
-pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(), SetupError> {
+pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(), Failure> {
     let mode = if readers == Readers::Owner { 0o600 } else { 0o644 };
     let written = fs::OpenOptions::new()
         .write(true)
@@ -78,60 +78,60 @@ pub(super) fn write_new(path: &Path, bytes: &[u8], readers: Readers) -> Result<(
         .open(path)
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
         .and_then(|()| sync_folder_of(path));
-    written.map_err(|error| SetupError::file(path, &error))
+    written.map_err(|error| Failure::home_file(path, &error))
 }
 
 /// Replaces or creates a file atomically. An existing file keeps its permissions.
-pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
-    replace_with_mode(path, bytes, PRIVATE).map_err(|error| SetupError::file(path, &error))
+pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    replace_with_mode(path, bytes, PRIVATE).map_err(|error| Failure::home_file(path, &error))
 }
 
 /// Creates or replaces a file without secrets atomically.
-pub(super) fn replace_public(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
-    replace_with_mode(path, bytes, 0o644).map_err(|error| SetupError::file(path, &error))
+pub(super) fn replace_public(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+    replace_with_mode(path, bytes, 0o644).map_err(|error| Failure::home_file(path, &error))
 }
 
 /// Refuses a private file that is accessible to its group or to other users.
-pub(super) fn check_private(path: &Path) -> Result<(), SetupError> {
-    let mode = fs::metadata(path).map_err(|error| SetupError::file(path, &error))?.permissions().mode();
+pub(super) fn check_private(path: &Path) -> Result<(), Failure> {
+    let mode = fs::metadata(path).map_err(|error| Failure::home_file(path, &error))?.permissions().mode();
     if mode & 0o077 == 0 {
         return Ok(());
     }
     let refusal = Refusal::new(Code::KeyFileMode, format!("the file has mode {:o}", mode & 0o777));
-    Err(SetupError::key(path, refusal.into()))
+    Err(Failure::key_file(path, refusal.into()))
 }
 
 /// Refuses root in another user's home, whose node could not open root's new files. Other strangers cannot enter a home.
-pub(super) fn check_owner(home: &Path) -> Result<(), SetupError> {
+pub(super) fn check_owner(home: &Path) -> Result<(), Failure> {
     let found = fs::metadata(Data::of(home).folder).or_else(|_| fs::metadata(home));
-    let owner = found.map_err(|error| SetupError::file(home, &error))?.uid();
+    let owner = found.map_err(|error| Failure::home_file(home, &error))?.uid();
     if owner == 0 || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
     let note = format!(
         "the node could not open the files that root writes; run the command with `runuser -u $(id -un {owner}) --`"
     );
-    Err(SetupError::new(Code::ConfigHome, format!("{} belongs to another user", home.display()), note))
+    Err(Failure::setup(Code::ConfigHome, format!("{} belongs to another user", home.display()), note))
 }
 
 /// Creates a directory and its parents with mode 0700, because keys, events and audit logs are confidential.
-pub fn make_folder(path: &Path) -> Result<(), SetupError> {
+pub fn make_folder(path: &Path) -> Result<(), Failure> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|error| SetupError::file(path, &error))
+        .map_err(|error| Failure::home_file(path, &error))
 }
 
 /// Reads a file of at most `bytes_max` bytes.
-pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, SetupError> {
+pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
     let mut bytes = Vec::new();
     let read = fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
-    read.map_err(|error| SetupError::file(path, &error))?;
+    read.map_err(|error| Failure::home_file(path, &error))?;
     if bytes.len() > bytes_max {
         let what = format!("{} is too large", path.display());
-        return Err(SetupError::new(Code::ConfigHome, what, format!("the limit is {bytes_max} bytes")));
+        return Err(Failure::setup(Code::ConfigHome, what, format!("the limit is {bytes_max} bytes")));
     }
     Ok(bytes)
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use cybermesh_model::chain::Chain;
 use cybermesh_proto::Code;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 
 use super::layout::Data;
 use super::{Home, encryption};
@@ -12,11 +12,11 @@ use crate::snapshot::SnapshotFile;
 
 impl Home {
     /// Creates a file without a name on the disk of the data. The file disappears with the process.
-    pub fn unnamed_file(&self) -> Result<File, SetupError> {
+    pub fn unnamed_file(&self) -> Result<File, Failure> {
         encryption::require(&self.folder, &self.config)?;
         let data = Data::of(&self.folder).folder;
         let folder = if data.exists() { &data } else { &self.folder };
-        tempfile::tempfile_in(folder).map_err(|error| SetupError::file(folder, &error))
+        tempfile::tempfile_in(folder).map_err(|error| Failure::home_file(folder, &error))
     }
 
     /// Loads a snapshot into a home without a state store. `progress` receives the name of the current step,
@@ -25,16 +25,16 @@ impl Home {
         &self,
         mut file: SnapshotFile,
         mut progress: impl FnMut(&str, u64),
-    ) -> Result<(), SetupError> {
+    ) -> Result<(), Failure> {
         let locked = self.lock_data()?;
         let data = &locked.paths;
         if data.state.exists() {
             let note = "this command replaces no store; move the folder away, and run the command again";
-            return Err(SetupError::new(Code::ConfigHome, format!("{} exists", data.state.display()), note));
+            return Err(Failure::setup(Code::ConfigHome, format!("{} exists", data.state.display()), note));
         }
         let failed = |error| {
             let what = format!("{} cannot be built", data.state.display());
-            SetupError::new(
+            Failure::setup(
                 Code::ConfigHome,
                 what,
                 format!("{error}; remove the cause, and run the command again"),

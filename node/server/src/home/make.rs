@@ -9,7 +9,7 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::tls::TlsSettings;
 
 use super::layout::{self, CONFIG, Data, GENESIS, KEY, Readers, TLS};
@@ -39,16 +39,15 @@ pub fn make_joining(
     folder: &Path,
     plan: &JoinPlan,
     protection: &KeyProtection,
-) -> Result<(Validator, PathBuf), SetupError> {
-    let refused =
-        |refusal| SetupError { what: "the genesis is not valid for the chain to join".into(), refusal };
+) -> Result<(Validator, PathBuf), Failure> {
+    let refused = |refusal| Failure::caused("the genesis is not valid for the chain to join", refusal);
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
     for (name, _) in plan.peers.iter().filter(|(name, _)| *name != plan.node.name) {
         peer_key(&genesis, name)?;
     }
     in_new_folder(folder, || {
         let (keys, public) = new_keys(&folder.join(KEY), KeyRole::Validator, Algorithm::MlDsa44, protection)?;
-        let validator = keys.validator(&plan.node.name).map_err(|error| SetupError::key(&public, error))?;
+        let validator = keys.validator(&plan.node.name).map_err(|error| Failure::key_file(&public, error))?;
         let home = HomePlan {
             genesis: &plan.genesis,
             chain: plan.chain,
@@ -79,7 +78,7 @@ pub(super) fn write_home(
     folder: &Path,
     plan: &HomePlan<'_>,
     protection: &KeyProtection,
-) -> Result<(), SetupError> {
+) -> Result<(), Failure> {
     let peers = plan.peers.iter().filter(|(name, _)| *name != plan.node.name);
     let peers: Vec<_> = peers.map(|(name, address)| format!("{name}={address}")).collect();
     let mut settings: Vec<(String, String)> = [
@@ -93,7 +92,7 @@ pub(super) fn write_home(
     .map(|(name, text)| (name.to_owned(), text))
     .into();
     if let KeyProtection::Passphrase { file: Some(file), .. } = protection {
-        let file = std::path::absolute(file).map_err(|error| SetupError::file(file, &error))?;
+        let file = std::path::absolute(file).map_err(|error| Failure::home_file(file, &error))?;
         settings.push(("keys.passphrase_file".into(), file.display().to_string()));
     }
     if let KeyProtection::Passphrase { command: Some(command), .. } = protection {
@@ -123,9 +122,9 @@ pub fn new_keys(
     role: KeyRole,
     level: Algorithm,
     protection: &KeyProtection,
-) -> Result<(KeySet, PathBuf), SetupError> {
+) -> Result<(KeySet, PathBuf), Failure> {
     if let KeyProtection::Passphrase { text, .. } = protection {
-        let keys = KeySet::generate(role, level).map_err(|error| SetupError::key(file, error))?;
+        let keys = KeySet::generate(role, level).map_err(|error| Failure::key_file(file, error))?;
         return write_keys(file, &keys, text).map(|public| (keys, public));
     }
     file.parent().map(layout::make_folder).transpose()?;
@@ -134,14 +133,14 @@ pub fn new_keys(
 }
 
 /// Writes the encrypted file and the public file of new keys, and returns the path of the public file.
-pub fn write_keys(file: &Path, keys: &KeySet, passphrase: &str) -> Result<PathBuf, SetupError> {
+pub fn write_keys(file: &Path, keys: &KeySet, passphrase: &str) -> Result<PathBuf, Failure> {
     file.parent().map(layout::make_folder).transpose()?;
-    write_key_file(file, keys, passphrase).map_err(|error| SetupError::key(file, error))?;
+    write_key_file(file, keys, passphrase).map_err(|error| Failure::key_file(file, error))?;
     write_public(file, keys)
 }
 
-fn write_public(file: &Path, keys: &KeySet) -> Result<PathBuf, SetupError> {
-    let public = PublicKeys::of(keys).map_err(|error| SetupError::key(file, error))?;
+fn write_public(file: &Path, keys: &KeySet) -> Result<PathBuf, Failure> {
+    let public = PublicKeys::of(keys).map_err(|error| Failure::key_file(file, error))?;
     let text = serde_json::to_string_pretty(&public).unwrap_or_default() + "\n";
     // The suffix is appended to the whole name: `det-1.key` → `det-1.key.pub`.
     let mut path = file.as_os_str().to_owned();
@@ -153,16 +152,13 @@ fn write_public(file: &Path, keys: &KeySet) -> Result<PathBuf, SetupError> {
 
 /// Runs `make` in a directory that is missing or empty. A failure restores the previous state of the
 /// directory.
-pub fn in_new_folder<T, E: From<SetupError>>(
-    folder: &Path,
-    make: impl FnOnce() -> Result<T, E>,
-) -> Result<T, E> {
-    let failed = |error| SetupError::file(folder, &error);
+pub fn in_new_folder<T>(folder: &Path, make: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+    let failed = |error| Failure::home_file(folder, &error);
     let was_there = folder.exists();
     layout::make_folder(folder)?;
     if fs::read_dir(folder).map_err(failed)?.next().is_some() {
         let exists = std::io::Error::new(std::io::ErrorKind::AlreadyExists, "the folder is not empty");
-        return Err(SetupError::file(folder, &exists).into());
+        return Err(Failure::home_file(folder, &exists));
     }
     let result = make();
     if result.is_err() {

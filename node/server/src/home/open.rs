@@ -10,7 +10,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Code, Digest, Refusal};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 
 use super::layout::{self, CONFIG, GENESIS};
 use super::open_keys;
@@ -36,14 +36,14 @@ pub struct Home {
 
 impl Home {
     /// Opens a home read-only. `flags` override its settings.
-    pub fn open(folder: &Path, flags: &[(String, String)]) -> Result<Self, SetupError> {
+    pub fn open(folder: &Path, flags: &[(String, String)]) -> Result<Self, Failure> {
         if std::env::var_os(KEY_LOG).is_some() {
             let note = "the variable exposes the secrets of all connections; unset it";
-            return Err(SetupError::new(Code::ConfigUnsafe, format!("{KEY_LOG} is set"), note));
+            return Err(Failure::setup(Code::ConfigUnsafe, format!("{KEY_LOG} is set"), note));
         }
         if !folder.join(CONFIG).exists() && !folder.join(GENESIS).exists() {
             let what = format!("{} is not the home of a node", folder.display());
-            return Err(SetupError::new(Code::ConfigHome, what, "config.toml and genesis.cbor are missing"));
+            return Err(Failure::setup(Code::ConfigHome, what, "config.toml and genesis.cbor are missing"));
         }
         let (config, is_trusted) = Config::load_with_trust(&folder.join(CONFIG), flags)?;
         let genesis = open_genesis(folder, &config)?;
@@ -58,7 +58,7 @@ impl Home {
     }
 
     /// The keys and addresses of the peers that the settings name.
-    pub fn peers(&self) -> Result<Vec<(Fixed<32>, String)>, SetupError> {
+    pub fn peers(&self) -> Result<Vec<(Fixed<32>, String)>, Failure> {
         let peer =
             |(name, address): (&String, &String)| Ok((peer_key(&self.genesis, name)?, address.clone()));
         self.config.network.peers.0.iter().map(peer).collect()
@@ -86,35 +86,36 @@ impl Home {
 
     /// Refuses keys that only partly match the genesis. Otherwise the mismatch would show only later, when
     /// peers refuse the node.
-    fn check_member(&self) -> Result<(), SetupError> {
+    fn check_member(&self) -> Result<(), Failure> {
         let Some(member) = self.member() else {
             return Ok(());
         };
         let file = self.folder.join(&self.config.keys.file);
-        let own = self.keys.validator(member.name.as_str()).map_err(|error| SetupError::key(&file, error))?;
+        let own =
+            self.keys.validator(member.name.as_str()).map_err(|error| Failure::key_file(&file, error))?;
         if own == *member {
             return Ok(());
         }
         let what = format!("{} has other keys than the genesis", file.display());
         let note = format!("only some of the keys match validator {}", member.name);
-        Err(SetupError::new(Code::ConfigHome, what, note))
+        Err(Failure::setup(Code::ConfigHome, what, note))
     }
 }
 
 /// Returns the network key that a name in `network.peers` stands for.
-pub(super) fn peer_key(genesis: &TrustedGenesis, name: &str) -> Result<Fixed<32>, SetupError> {
+pub(super) fn peer_key(genesis: &TrustedGenesis, name: &str) -> Result<Fixed<32>, Failure> {
     if let Some(member) = genesis.genesis().validators.iter().find(|one| one.name.as_str() == name) {
         return Ok(member.libp2p);
     }
     let note = "a peer is a validator of the genesis, or the 64 hex digits of its network key";
-    let unknown = || SetupError::new(Code::ConfigField, format!("network.peers names {name}"), note);
+    let unknown = || Failure::setup(Code::ConfigField, format!("network.peers names {name}"), note);
     Digest::from_hex(name).map(|key| Fixed(*key.as_bytes())).ok_or_else(unknown)
 }
 
-fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupError> {
+fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, Failure> {
     let untrusted = || {
         let note = "set it to the hash that `cybermesh init` printed";
-        SetupError::new(Code::ConfigHome, "chain.genesis is missing", note)
+        Failure::setup(Code::ConfigHome, "chain.genesis is missing", note)
     };
     let trusted = config.chain.genesis.ok_or_else(untrusted)?;
     let path = folder.join(GENESIS);
@@ -126,18 +127,18 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
             }
             _ => format!("{} is not the genesis that this node trusts", path.display()),
         };
-        SetupError { what, refusal }
+        Failure::caused(what, refusal)
     };
     let genesis = TrustedGenesis::open(&bytes, trusted, &Fast).map_err(refused)?;
     if let Some(quorum) = config.chain.quorum {
         let configured = usize::try_from(quorum.get()).unwrap_or(usize::MAX);
         check_quorum(genesis.genesis().validators.n(), configured)
-            .map_err(|refusal| SetupError { what: "chain.quorum is unsafe".into(), refusal })?;
+            .map_err(|refusal| Failure::caused("chain.quorum is unsafe", refusal))?;
     }
     let actual = crate::config::signature_algorithm(genesis.genesis().scheme);
     if config.pqc.signature_algorithm.as_ref().is_some_and(|expected| expected != actual) {
         let note = format!("the validators of this chain sign with {actual}; correct or remove the setting");
-        return Err(SetupError::new(
+        return Err(Failure::setup(
             Code::ConfigField,
             "pqc.signature_algorithm differs from the genesis",
             note,
@@ -147,12 +148,12 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, SetupE
 }
 
 /// Reads a secret from the first line of a file.
-fn first_line(path: &Path) -> Result<String, SetupError> {
+fn first_line(path: &Path) -> Result<String, Failure> {
     let text = String::from_utf8(layout::read(path, PASSPHRASE_BYTES_MAX)?).unwrap_or_default();
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
-fn open_node_keys(folder: &Path, config: &Config, is_trusted: bool) -> Result<KeySet, SetupError> {
+fn open_node_keys(folder: &Path, config: &Config, is_trusted: bool) -> Result<KeySet, Failure> {
     let file = folder.join(&config.keys.file);
     let keys = open_keys(&file, || {
         let passphrase = match (&config.keys.passphrase_file, &config.keys.passphrase_command) {
@@ -161,11 +162,11 @@ fn open_node_keys(folder: &Path, config: &Config, is_trusted: bool) -> Result<Ke
             (None, Some(_)) => {
                 let what = format!("another user can change {}", folder.join(CONFIG).display());
                 let note = "its keys.passphrase_command would run with your rights; run this as the file's owner, and remove other writers with `chmod go-w`";
-                return Err(SetupError::new(Code::ConfigUnsafe, what, note));
+                return Err(Failure::setup(Code::ConfigUnsafe, what, note));
             }
             _ => {
                 let note = "set keys.passphrase_file to the file with the passphrase, or keys.passphrase_command, but not both";
-                return Err(SetupError::new(
+                return Err(Failure::setup(
                     Code::ConfigHome,
                     format!("{} is encrypted", file.display()),
                     note,
@@ -175,14 +176,14 @@ fn open_node_keys(folder: &Path, config: &Config, is_trusted: bool) -> Result<Ke
         first_line(&folder.join(passphrase)).map_err(|error| {
             let note = format!(
                 "{}; copy the passphrase file to this machine, and name it as keys.passphrase_file in config.toml",
-                error.refusal.note
+                error.note()
             );
-            SetupError::new(Code::ConfigHome, format!("the passphrase file {}", error.what), note)
+            Failure::setup(Code::ConfigHome, format!("the passphrase file {}", error.what), note)
         })
     })?;
     if keys.role() == KeyRole::Validator {
         return Ok(keys);
     }
     let what = format!("{} contains {} keys", file.display(), keys.role().as_str());
-    Err(SetupError::new(Code::ConfigHome, what, "a node needs validator keys"))
+    Err(Failure::setup(Code::ConfigHome, what, "a node needs validator keys"))
 }

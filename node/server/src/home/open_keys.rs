@@ -17,7 +17,7 @@ use cybermesh_keys::{FileKind, KeyError, KeyRole, KeySet, open_key_file};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{Code, Digest, Refusal};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use zeroize::Zeroizing;
 
 use super::layout::{self, Readers};
@@ -35,26 +35,26 @@ const ROLES: [KeyRole; 6] = [
 ];
 
 /// Opens a key file of either format. The function calls `passphrase` only if the file is encrypted.
-pub fn open_keys<E: From<SetupError>>(
+pub fn open_keys(
     file: &Path,
-    passphrase: impl FnOnce() -> Result<String, E>,
-) -> Result<KeySet, E> {
+    passphrase: impl FnOnce() -> Result<String, Failure>,
+) -> Result<KeySet, Failure> {
     let bytes = Zeroizing::new(layout::read(file, FILE_BYTES_MAX)?);
-    let refused = |error| SetupError::key(file, error);
+    let refused = |error| Failure::key_file(file, error);
     FileKind::Signing.check(&bytes).map_err(refused)?;
     if !bytes.starts_with(TITLE.as_bytes()) {
-        return Ok(open_key_file(file, &passphrase()?).map_err(refused)?);
+        return open_key_file(file, &passphrase()?).map_err(refused);
     }
     layout::check_private(file)?;
     let text = std::str::from_utf8(&bytes).ok();
     let malformed = || Refusal::new(Code::KeyFileFormat, "the unencrypted key file is malformed").into();
     let (role, level, seed) = text.and_then(read).ok_or_else(|| refused(malformed()))?;
-    Ok(derive(role, level, &seed).map_err(refused)?)
+    derive(role, level, &seed).map_err(refused)
 }
 
 /// Makes new keys and their file.
-pub(super) fn make(file: &Path, role: KeyRole, level: Algorithm) -> Result<KeySet, SetupError> {
-    let failed = |error| SetupError::key(file, error);
+pub(super) fn make(file: &Path, role: KeyRole, level: Algorithm) -> Result<KeySet, Failure> {
+    let failed = |error| Failure::key_file(file, error);
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(seed.as_mut()).map_err(|error| failed(KeyError::Randomness(error.to_string())))?;
     let digits = level.name().rsplit('-').next().unwrap_or_default();

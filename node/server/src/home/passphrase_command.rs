@@ -6,7 +6,7 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use cybermesh_proto::Code;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use rustix::process::{Pid, Signal, kill_process};
 use zeroize::Zeroizing;
 
@@ -16,9 +16,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const OUTPUT_BYTES_MAX: usize = 4096;
 
 /// Runs a command with `/bin/sh`, and returns the first line that it prints. No error quotes the command or its output.
-pub fn passphrase_from(command: &str) -> Result<String, SetupError> {
+pub fn passphrase_from(command: &str) -> Result<String, Failure> {
     first_line_within(command, TIMEOUT).map_err(|note| {
-        SetupError::new(
+        Failure::setup(
             Code::KeyFilePassphrase,
             "the passphrase command has failed",
             format!("{note}; try it in a shell"),
@@ -30,7 +30,8 @@ fn first_line_within(command: &str, timeout: Duration) -> Result<String, String>
     let spawned =
         Command::new("/bin/sh").args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child = spawned.map_err(|error| format!("/bin/sh cannot be started: {error}"))?;
-    let (pid, pipe) = (Pid::from_child(&child), child.stdout.take().ok_or("the command has no output")?);
+    let pid = Pid::from_child(&child);
+    let pipe = child.stdout.take().ok_or("the command has no output")?;
     let (ended, outcome) = sync_channel(1);
     let collect = move || {
         let mut output = Zeroizing::new(String::with_capacity(OUTPUT_BYTES_MAX + 1));

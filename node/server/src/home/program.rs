@@ -12,7 +12,7 @@ use cybermesh_engine::{Rebuild, Replayed, certified_on_disk, replay};
 use cybermesh_model::chain::Chain;
 use cybermesh_node_api::program::PROGRAM;
 use cybermesh_proto::{Code, Height};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_state::{FoundRecord, RecordFile, StateError};
 
 use super::layout::{self};
@@ -37,8 +37,12 @@ pub struct Uncertified {
 fn this_program() -> Option<String> {
     let file =
         fs::metadata("/proc/self/exe").or_else(|_| std::env::current_exe().and_then(fs::metadata)).ok()?;
-    let (build, protocols) = (&PROGRAM.build, PROGRAM.supported);
-    let (bytes, inode, changed, nanoseconds) = (file.len(), file.ino(), file.ctime(), file.ctime_nsec());
+    let build = &PROGRAM.build;
+    let protocols = PROGRAM.supported;
+    let bytes = file.len();
+    let inode = file.ino();
+    let changed = file.ctime();
+    let nanoseconds = file.ctime_nsec();
     Some(format!(
         "{build}, protocol {protocols}, {bytes} bytes, inode {inode}, changed {changed}.{nanoseconds:09}\n"
     ))
@@ -63,7 +67,8 @@ impl Home {
     /// Opens the stores, refuses a new program that computes other results than the stored ones, and remembers any other.
     /// The home also remembers a program that skips the check, so that its successor is checked against its results.
     fn check_program(&self, data: &Arc<LockedData>, skip_replay: bool) -> Result<Stores, Unusable> {
-        let (program, previous) = (this_program(), fs::read_to_string(&data.paths.program).ok());
+        let program = this_program();
+        let previous = fs::read_to_string(&data.paths.program).ok();
         let opened = self.open_stores(data);
         if program.is_some() && program == previous {
             return opened;
@@ -83,7 +88,7 @@ impl Home {
                 if is_other_build && data.pending().is_none() =>
             {
                 let what = "this program finds damage in a store that another program has written";
-                return Err(SetupError::new(Code::BuildDiffers, what, error.to_string()).into());
+                return Err(Failure::setup(Code::BuildDiffers, what, error.to_string()).into());
             }
             Err(_) => return opened,
         }
@@ -95,7 +100,7 @@ impl Home {
         let replayed =
             replay(&Chain::new(&self.genesis), state.reader(), payload).map_err(|error| Unusable {
                 remedy: Rebuild::after(&error).max(data.pending()),
-                error: SetupError::new(
+                error: Failure::setup(
                     Code::ConfigHome,
                     "the stored blocks cannot be executed again",
                     format!("{error}; --skip-replay-check starts the node without this check"),
@@ -111,12 +116,12 @@ impl Home {
         };
         let what = format!("this program computes another result for the {kind} height {height}");
         let note = format!("another program has written {}, which is unchanged", data.paths.state.display());
-        Err(SetupError::new(code, what, note).into())
+        Err(Failure::setup(code, what, note).into())
     }
 
     /// Returns the results above the newest certificate of a stopped node. With `confirmed`, the call undoes these
     /// results and then releases the validator from its attestations. A second call finishes an interrupted one.
-    pub fn roll_back(&self, confirmed: bool) -> Result<Uncertified, SetupError> {
+    pub fn roll_back(&self, confirmed: bool) -> Result<Uncertified, Failure> {
         let Stores { mut record, found, payload, state, data, .. } = self.stores()?;
         let failed = |error| refused(&data.paths.state, &error, &data.owner);
         let reader = state.reader();

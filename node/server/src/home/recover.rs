@@ -18,7 +18,7 @@ use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::wire::{Fixed, List, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Digest, TimeUs};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use cybermesh_state::{InitialLoader, MemoryBudget, Owner, PayloadStore, RecordFile, StateError};
 
@@ -39,11 +39,11 @@ pub fn continued_genesis(
     old: ChainId,
     validators: Option<ValidatorSet>,
     progress: OnProgress<'_>,
-) -> Result<TrustedGenesis, SetupError> {
+) -> Result<TrustedGenesis, Failure> {
     let mut file = SnapshotFile::open(snapshot, old)?;
     let protocol_version = file.head().decision().next_protocol_version;
     check_not_too_new(protocol_version)
-        .map_err(|refusal| SetupError { what: "this program cannot continue the chain".into(), refusal })?;
+        .map_err(|refusal| Failure::caused("this program cannot continue the chain", refusal))?;
     let present = file.head().committee().set.clone();
     let validators = validators.unwrap_or_else(|| present.clone());
     let joining = validators.iter().filter(|one| present.iter().all(|known| known != *one));
@@ -55,7 +55,7 @@ pub fn continued_genesis(
         for row in rows {
             if new_keys.contains(&row.0) {
                 let note = "a validator either keeps its name and all its keys, or needs new keys";
-                return Err(SetupError::new(
+                return Err(Failure::setup(
                     Code::KeyDuplicate,
                     "the old chain has used the key of a new validator",
                     note,
@@ -86,7 +86,7 @@ pub fn continued_genesis(
         ..old
     };
     TrustedGenesis::from_local(genesis, &Fast)
-        .map_err(|refusal| SetupError { what: "the genesis would be invalid".into(), refusal })
+        .map_err(|refusal| Failure::caused("the genesis would be invalid", refusal))
 }
 
 /// The result of [`install_continued`].
@@ -103,7 +103,7 @@ pub fn install_continued(
     genesis: &TrustedGenesis,
     snapshot: &Path,
     progress: OnProgress<'_>,
-) -> Result<Installed, SetupError> {
+) -> Result<Installed, Failure> {
     layout::check_owner(home)?;
     encryption::require(home, &Config::load(&home.join(CONFIG), &[])?)?;
     // The first pass ensures that a bad file changes nothing in the home.
@@ -145,15 +145,15 @@ pub fn install_continued(
 }
 
 /// Opens the snapshot of exactly the decision that `genesis` continues.
-fn open_continued(snapshot: &Path, genesis: &TrustedGenesis) -> Result<SnapshotFile, SetupError> {
+fn open_continued(snapshot: &Path, genesis: &TrustedGenesis) -> Result<SnapshotFile, Failure> {
     let Some(wanted @ Decision { chain, height, .. }) = &genesis.genesis().continues else {
         let note = "pass the file that `cybermesh recover` wrote";
-        return Err(SetupError::new(Code::GenesisField, "this genesis continues no chain", note));
+        return Err(Failure::setup(Code::GenesisField, "this genesis continues no chain", note));
     };
     let file = SnapshotFile::open(snapshot, *chain)?;
     if file.head().decision() != wanted {
         let note = format!("the genesis continues another snapshot, of height {height}; pass that file");
-        return Err(SetupError::new(
+        return Err(Failure::setup(
             Code::GenesisOther,
             format!("{} cannot be used", snapshot.display()),
             note,
@@ -167,8 +167,8 @@ fn for_each_part(
     file: &mut SnapshotFile,
     step: &'static str,
     progress: OnProgress<'_>,
-    mut take: impl FnMut(Vec<Row>) -> Result<(), SetupError>,
-) -> Result<(), SetupError> {
+    mut take: impl FnMut(Vec<Row>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let mut done = 0;
     while let Some(part) = file.next_part()? {
         let rows: Vec<_> = part.rows().map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
@@ -180,15 +180,15 @@ fn for_each_part(
 }
 
 /// Returns the text of a `config.toml` with `chain` as its trusted hash. Comments and order stay.
-fn settings_for(path: &Path, chain: ChainId) -> Result<String, SetupError> {
+fn settings_for(path: &Path, chain: ChainId) -> Result<String, Failure> {
     let trusted = |text: &str| Config::layered(text, [], &[]).map(|config| config.chain.genesis);
-    let mut text = std::fs::read_to_string(path).map_err(|error| SetupError::file(path, &error))?;
+    let mut text = std::fs::read_to_string(path).map_err(|error| Failure::home_file(path, &error))?;
     if let Some(old) = trusted(&text)? {
         text = text.replace(&old.to_string(), &chain.to_string());
     }
     if trusted(&text)? != Some(chain) {
         let what = format!("chain.genesis in {} cannot be replaced", path.display());
-        return Err(SetupError::new(
+        return Err(Failure::setup(
             Code::ConfigHome,
             what,
             format!("set it to {chain}, and run the command again"),
@@ -197,18 +197,18 @@ fn settings_for(path: &Path, chain: ChainId) -> Result<String, SetupError> {
     Ok(text)
 }
 
-fn check_empty(data: &Data) -> Result<(), SetupError> {
+fn check_empty(data: &Data) -> Result<(), Failure> {
     let paths = [&data.instance, &data.safety, &data.payload, &data.state, &data.lost];
     let Some(found) = paths.into_iter().find(|path| path.exists()) else { return Ok(()) };
     let note = format!("this command deletes nothing; move the content of {} away", data.folder.display());
-    Err(SetupError::new(Code::ConfigHome, format!("{} exists", found.display()), note))
+    Err(Failure::setup(Code::ConfigHome, format!("{} exists", found.display()), note))
 }
 
-fn invalid_row(error: ViewError) -> SetupError {
+fn invalid_row(error: ViewError) -> Failure {
     invalid_genesis(&error.to_string())
 }
 
-fn not_written(error: StateError) -> SetupError {
+fn not_written(error: StateError) -> Failure {
     let note = format!("{error}; remove the cause, empty data/, and run the command again");
-    SetupError::new(Code::ConfigHome, "the stores of the new chain cannot be written", note)
+    Failure::setup(Code::ConfigHome, "the stores of the new chain cannot be written", note)
 }

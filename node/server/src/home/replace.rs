@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use cybermesh_engine::Rebuild;
 use cybermesh_proto::Code;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::files::sync_folder_of;
 use cybermesh_state::snapshot::SnapshotImport;
 use cybermesh_state::{MemoryBudget, Owner, StateError};
@@ -39,7 +39,7 @@ impl LockedData {
     }
 
     /// Remembers a reason durably. A missing store needs no marker.
-    pub fn remember(&self, reason: Rebuild) -> Result<(), SetupError> {
+    pub fn remember(&self, reason: Rebuild) -> Result<(), Failure> {
         match self.marker(reason) {
             Some(marker) if !marker.exists() && marker.parent().is_some_and(Path::exists) => {
                 layout::write_new(&marker, &[], Readers::All)
@@ -49,12 +49,13 @@ impl LockedData {
     }
 
     /// Notes the time at which a snapshot replaces a damaged store, so that the alert outlasts the repair.
-    pub(super) fn note_repair(&self) -> Result<(), SetupError> {
+    pub(super) fn note_repair(&self) -> Result<(), Failure> {
         if self.pending() < Some(Rebuild::DamagedState) {
             return Ok(());
         }
         let note = "a snapshot replaced a damaged store; deleting this file ends the alert StoreDamaged\n";
-        fs::write(&self.paths.repaired, note).map_err(|error| SetupError::file(&self.paths.repaired, &error))
+        fs::write(&self.paths.repaired, note)
+            .map_err(|error| Failure::home_file(&self.paths.repaired, &error))
     }
 
     /// Returns the file whose modification time is the time of the last repair.
@@ -63,7 +64,7 @@ impl LockedData {
     }
 
     /// Forgets that the state store began empty. If a crash undoes this call, the node asks its peers again.
-    pub fn forget_empty(&self) -> Result<(), SetupError> {
+    pub fn forget_empty(&self) -> Result<(), Failure> {
         let Some(marker) = self.marker(Rebuild::Empty) else { return Ok(()) };
         unless_missing(&marker, fs::remove_file(&marker))
     }
@@ -80,19 +81,19 @@ impl LockedData {
 
     /// Deletes the payload store if it is marked as damaged, or finishes an interrupted deletion. The store
     /// first loses its name, because a folder cannot be deleted atomically.
-    pub(super) fn delete_damaged_payload(&self) -> Result<(), SetupError> {
+    pub(super) fn delete_damaged_payload(&self) -> Result<(), Failure> {
         let payload = &self.paths.payload;
         let old = payload.with_extension("old");
         if self.pending() == Some(Rebuild::DamagedPayload) {
-            fs::rename(payload, &old).map_err(|error| SetupError::file(&old, &error))?;
+            fs::rename(payload, &old).map_err(|error| Failure::home_file(&old, &error))?;
         }
         unless_missing(&old, sync_folder_of(&old).and_then(|()| fs::remove_dir_all(&old)))
     }
 }
 
-fn unless_missing(path: &Path, deleted: io::Result<()>) -> Result<(), SetupError> {
+fn unless_missing(path: &Path, deleted: io::Result<()>) -> Result<(), Failure> {
     match deleted {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SetupError::file(path, &error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Failure::home_file(path, &error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -100,19 +101,19 @@ fn unless_missing(path: &Path, deleted: io::Result<()>) -> Result<(), SetupError
 /// The reason why a node cannot run on its stores.
 #[derive(Debug)]
 pub(crate) struct Unusable {
-    pub(crate) error: SetupError,
+    pub(crate) error: Failure,
     /// The replacement that helps, or `None` if an operator must act.
     pub(crate) remedy: Option<Rebuild>,
 }
 
 impl Unusable {
     pub(crate) fn lacks_space(&self) -> bool {
-        self.error.refusal.code == Code::NodeDiskFull
+        self.error.refusal_code() == Some(Code::NodeDiskFull)
     }
 }
 
-impl From<SetupError> for Unusable {
-    fn from(error: SetupError) -> Self {
+impl From<Failure> for Unusable {
+    fn from(error: Failure) -> Self {
         Self { error, remedy: None }
     }
 }
@@ -124,7 +125,7 @@ mod tests {
     #[test]
     fn marker_that_finds_no_space_makes_the_start_wait() {
         for (kind, waits) in [(io::ErrorKind::StorageFull, true), (io::ErrorKind::PermissionDenied, false)] {
-            let unusable = Unusable::from(SetupError::file(Path::new("marker"), &kind.into()));
+            let unusable = Unusable::from(Failure::home_file(Path::new("marker"), &kind.into()));
             assert_eq!(unusable.lacks_space(), waits);
         }
     }

@@ -12,7 +12,7 @@ use cybermesh_engine::Rebuild;
 use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_node_api::audit::{Log, Rotation};
 use cybermesh_proto::Code;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::files::sync_folder_of;
 use cybermesh_state::{
     FoundRecord, InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateError,
@@ -45,12 +45,12 @@ pub struct Stores {
 
 impl Home {
     /// Locks the home and opens its stores.
-    pub fn stores(&self) -> Result<Stores, SetupError> {
+    pub fn stores(&self) -> Result<Stores, Failure> {
         self.open_stores(&self.lock_data()?).map_err(|unusable| unusable.error)
     }
 
     /// Locks the home without opening a store.
-    pub fn lock_data(&self) -> Result<Arc<LockedData>, SetupError> {
+    pub fn lock_data(&self) -> Result<Arc<LockedData>, Failure> {
         layout::check_owner(&self.folder)?;
         encryption::require(&self.folder, &self.config)?;
         let paths = Data::of(&self.folder);
@@ -110,7 +110,7 @@ impl Home {
     }
 
     /// Checks the stores as a start would, without changing them. The home is locked during the check.
-    pub fn check_stores(&self) -> Result<(), SetupError> {
+    pub fn check_stores(&self) -> Result<(), Failure> {
         let data = Data::of(&self.folder);
         let _lock = data.lock.exists().then(|| lock(&data)).transpose()?;
         check_pair(&data)?;
@@ -131,13 +131,13 @@ impl Home {
         }
         let audit = self.folder.join(AUDIT);
         match OpenOptions::new().read(true).append(true).open(&audit) {
-            Err(error) if error.kind() != NotFound => Err(SetupError::file(&audit, &error)),
+            Err(error) if error.kind() != NotFound => Err(Failure::home_file(&audit, &error)),
             _ => Ok(()),
         }
     }
 
     /// Opens the audit log. The caller must have locked the home.
-    pub fn audit(&self) -> Result<Log, SetupError> {
+    pub fn audit(&self) -> Result<Log, Failure> {
         let path = self.folder.join(AUDIT);
         let audit = &self.config.audit;
         let rotation = Rotation {
@@ -145,7 +145,7 @@ impl Home {
             files_kept: audit.files_kept.get(),
             keep_hours: audit.keep_hours.get(),
         };
-        Log::open(&path, rotation).map_err(|error| SetupError::file(&path, &error))
+        Log::open(&path, rotation).map_err(|error| Failure::home_file(&path, &error))
     }
 
     fn memory(&self) -> MemoryBudget {
@@ -161,7 +161,7 @@ impl Home {
         memory: &MemoryBudget,
     ) -> Result<(), Unusable> {
         let first = GenesisState::new(&self.genesis).map_err(|error| Unusable {
-            error: SetupError::new(Code::ConfigHome, "cannot build the genesis state", error.to_string()),
+            error: Failure::setup(Code::ConfigHome, "cannot build the genesis state", error.to_string()),
             // The genesis of a continued chain does not contain its first rows.
             remedy: self.genesis.genesis().continues.is_some().then_some(Rebuild::Empty),
         })?;
@@ -174,7 +174,7 @@ impl Home {
 
 /// Replaces the state store with a finished snapshot, and returns whether there was one. A damaged payload
 /// store goes too.
-fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<bool, SetupError> {
+fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<bool, Failure> {
     let LockedData { paths: data, owner, memory, .. } = locked;
     if snapshot::is_ready(&data.state) {
         match data.payload.exists().then(|| PayloadStore::check(&data.payload, owner, memory)) {
@@ -192,7 +192,7 @@ fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<bool,
         let code =
             if matches!(error, StateError::Full { .. }) { Code::NodeDiskFull } else { Code::ConfigHome };
         let what = format!("a snapshot cannot replace {}", data.state.display());
-        SetupError::new(code, what, format!("{error}; the next start tries again"))
+        Failure::setup(code, what, format!("{error}; the next start tries again"))
     })
 }
 
@@ -208,35 +208,35 @@ pub(super) fn is_damage(error: &StateError) -> bool {
 
 /// Refuses a store of another format before any file changes. A finished snapshot replaces a state store of any
 /// format.
-fn check_formats(data: &Data, owner: &Owner) -> Result<(), SetupError> {
+fn check_formats(data: &Data, owner: &Owner) -> Result<(), Failure> {
     let check = |store: Store, path| store.check_format(path).map_err(|error| refused(path, &error, owner));
     check(Store::Payload, &data.payload)?;
     if snapshot::is_ready(&data.state) { Ok(()) } else { check(Store::State, &data.state) }
 }
 
 /// Refuses a safety record that a newer program has written.
-fn check_record_format(folder: &Path, found: &FoundRecord) -> Result<(), SetupError> {
+fn check_record_format(folder: &Path, found: &FoundRecord) -> Result<(), Failure> {
     if !Writer::is_too_new(&found.bytes) {
         return Ok(());
     }
     let what = format!("{} is of a newer program", folder.display());
     let note = "this program cannot read the safety record, and leaves it unchanged; data/program names the release that last ran here";
-    Err(SetupError::new(Code::StoreTooNew, what, note))
+    Err(Failure::setup(Code::StoreTooNew, what, note))
 }
 
 /// Refuses a state store without a payload store.
-fn check_pair(data: &Data) -> Result<(), SetupError> {
+fn check_pair(data: &Data) -> Result<(), Failure> {
     if data.payload.exists() || !data.state.exists() || snapshot::is_ready(&data.state) {
         return Ok(());
     }
     // The state store depends on the certificates and epoch changes of the payload store.
     let what = format!("{} is missing while {} is there", data.payload.display(), data.state.display());
     let note = format!("move {} away too; the node fetches the state again", data.state.display());
-    Err(SetupError::new(Code::ConfigHome, what, note))
+    Err(Failure::setup(Code::ConfigHome, what, note))
 }
 
 /// Creates the instance id, an empty safety record and the first-boot marker.
-pub(super) fn init_data(home: &Path, chain: cybermesh_proto::ChainId) -> Result<(), SetupError> {
+pub(super) fn init_data(home: &Path, chain: cybermesh_proto::ChainId) -> Result<(), Failure> {
     let data = Data::of(home);
     layout::make_folder(&data.folder)?;
     let owner = Owner { chain, instance: new_instance()? };
@@ -244,25 +244,25 @@ pub(super) fn init_data(home: &Path, chain: cybermesh_proto::ChainId) -> Result<
     write_instance(&data, owner.instance)
 }
 
-pub(super) fn lock(data: &Data) -> Result<File, SetupError> {
+pub(super) fn lock(data: &Data) -> Result<File, Failure> {
     let open = fs::OpenOptions::new().write(true).create(true).truncate(false).open(&data.lock);
-    let file = open.map_err(|error| SetupError::file(&data.lock, &error))?;
+    let file = open.map_err(|error| Failure::home_file(&data.lock, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => {
             let what = format!("{} is in use", data.folder.display());
-            Err(SetupError::new(
+            Err(Failure::setup(
                 Code::ConfigHome,
                 what,
                 "another process runs on this home; stop the node first",
             ))
         }
-        Err(fs::TryLockError::Error(error)) => Err(SetupError::file(&data.lock, &error)),
+        Err(fs::TryLockError::Error(error)) => Err(Failure::home_file(&data.lock, &error)),
     }
 }
 
 /// Returns the instance id. Only a directory without any store gets a new id.
-fn instance(data: &Data) -> Result<InstanceId, SetupError> {
+fn instance(data: &Data) -> Result<InstanceId, Failure> {
     if let Some(instance) = read_instance(data)? {
         return Ok(instance);
     }
@@ -274,34 +274,34 @@ fn instance(data: &Data) -> Result<InstanceId, SetupError> {
 }
 
 /// Reads the instance id. The function returns `None` if neither the id nor any store exists.
-fn read_instance(data: &Data) -> Result<Option<InstanceId>, SetupError> {
+fn read_instance(data: &Data) -> Result<Option<InstanceId>, Failure> {
     if data.instance.exists() {
         let bytes = layout::read(&data.instance, INSTANCE_BYTES_MAX)?;
         let text = std::str::from_utf8(&bytes).unwrap_or_default().trim();
         let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
         return number.map(|number| Some(InstanceId(number.to_be_bytes()))).ok_or_else(|| {
             let what = format!("{} is damaged", data.instance.display());
-            SetupError::new(Code::ConfigHome, what, "expected 32 hex digits")
+            Failure::setup(Code::ConfigHome, what, "expected 32 hex digits")
         });
     }
     for path in [&data.safety, &data.payload, &data.state] {
         if path.exists() {
             let what = format!("{} is missing", data.instance.display());
             let note = format!("the owner of {} cannot be checked without this file", path.display());
-            return Err(SetupError::new(Code::ConfigHome, what, note));
+            return Err(Failure::setup(Code::ConfigHome, what, note));
         }
     }
     Ok(None)
 }
 
-pub(super) fn new_instance() -> Result<InstanceId, SetupError> {
+pub(super) fn new_instance() -> Result<InstanceId, Failure> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
-        .map_err(|error| SetupError::new(Code::ConfigHome, "getrandom failed", error.to_string()))?;
+        .map_err(|error| Failure::setup(Code::ConfigHome, "getrandom failed", error.to_string()))?;
     Ok(InstanceId(bytes))
 }
 
-pub(super) fn write_instance(data: &Data, instance: InstanceId) -> Result<(), SetupError> {
+pub(super) fn write_instance(data: &Data, instance: InstanceId) -> Result<(), Failure> {
     let text = format!("{:032x}\n", u128::from_be_bytes(instance.0));
     layout::write_new(&data.instance, text.as_bytes(), Readers::All)
 }
@@ -322,7 +322,7 @@ fn contains_last_voted_block(
 }
 
 /// Converts a store error to a message with a remedy.
-pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupError {
+pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> Failure {
     let remedy =
         "move it away, and the node fetches the state from the others; a snapshot has no past events";
     let path = path.display();
@@ -334,14 +334,10 @@ pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupEr
         }
         _ if is_damage(error) => (format!("{path} is damaged"), format!("{error}; {remedy}")),
         StateError::Full { .. } => {
-            return SetupError::new(
-                Code::NodeDiskFull,
-                format!("{path} cannot be opened"),
-                error.to_string(),
-            );
+            return Failure::setup(Code::NodeDiskFull, format!("{path} cannot be opened"), error.to_string());
         }
         StateError::TooNew { .. } => {
-            return SetupError::new(
+            return Failure::setup(
                 Code::StoreTooNew,
                 format!("{path} is of a newer program"),
                 error.to_string(),
@@ -350,7 +346,7 @@ pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> SetupEr
         StateError::Missing { .. } => (format!("{path} contains no store"), remedy.to_owned()),
         _ => (format!("{path} cannot be opened"), error.to_string()),
     };
-    SetupError::new(Code::ConfigHome, what, note)
+    Failure::setup(Code::ConfigHome, what, note)
 }
 
 /// The file that records the loss of the payload store. While the file exists, the node does not vote and counts
@@ -372,10 +368,10 @@ impl LostStoreMarker {
     }
 
     /// Logs the loss and writes the marker durably.
-    pub(super) fn mark(&self) -> Result<(), SetupError> {
+    pub(super) fn mark(&self) -> Result<(), Failure> {
         if self.is_set() {
             // An earlier process may have crashed before it synced the directory.
-            return sync_folder_of(&self.path).map_err(|error| SetupError::file(&self.path, &error));
+            return sync_folder_of(&self.path).map_err(|error| Failure::home_file(&self.path, &error));
         }
         // The warning comes first, because a restarted node that finds the marker does not log it again.
         tracing::warn!(

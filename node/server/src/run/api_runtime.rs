@@ -2,7 +2,7 @@
 //! queue with votes.
 
 use cybermesh_proto::Code;
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_service::process::runtime_threads;
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -14,14 +14,14 @@ pub(super) struct ApiRuntime {
 }
 
 impl ApiRuntime {
-    pub(super) fn start() -> Result<Self, SetupError> {
+    pub(super) fn start() -> Result<Self, Failure> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(runtime_threads())
             .thread_name("api")
             .enable_all()
             .build();
         let runtime = runtime.map_err(|error| {
-            SetupError::new(Code::ConfigHome, "cannot start the threads of the API", error.to_string())
+            Failure::setup(Code::ConfigHome, "cannot start the threads of the API", error.to_string())
         })?;
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
     }

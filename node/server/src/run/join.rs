@@ -20,7 +20,7 @@ use cybermesh_proto::network::{Destination, Network as _, Peer};
 use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Fixed, decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Epoch, Height, Refusal};
-use cybermesh_service::SetupError;
+use cybermesh_service::Failure;
 use cybermesh_state::StateError;
 use cybermesh_state::snapshot::SnapshotImport;
 use prometheus::{IntCounter, IntGauge, Registry};
@@ -67,7 +67,7 @@ enum Outcome {
 impl Joiner {
     /// Fetches a snapshot whenever a reason arises. The function returns when a new store is complete or the
     /// node stops.
-    pub(super) async fn run(self) -> Result<(), SetupError> {
+    pub(super) async fn run(self) -> Result<(), Failure> {
         let joiner = Arc::new(self);
         let mut stopped = joiner.stopped.clone();
         while let Some(reason) = joiner.next_reason().await {
@@ -77,7 +77,7 @@ impl Joiner {
             let outcome = spawn_blocking(move || Attempt::new(&worker, reason).run()).await;
             joiner.inbox.claim(Claim::Nothing);
             match outcome
-                .map_err(|error| SetupError::new(Code::NodeHalted, "the join failed", error.to_string()))?
+                .map_err(|error| Failure::setup(Code::NodeHalted, "the join failed", error.to_string()))?
             {
                 Ok(Outcome::Built | Outcome::Stopped) => break,
                 Ok(Outcome::Unneeded) => {
@@ -89,7 +89,7 @@ impl Joiner {
                 Ok(Outcome::Fork(refusal)) => {
                     let note =
                         format!("{}; remove the retired or forged nodes from network.peers", refusal.note);
-                    return Err(SetupError::new(refusal.code, "the node cannot join", note));
+                    return Err(Failure::setup(refusal.code, "the node cannot join", note));
                 }
                 Err(error) => {
                     tracing::error!(event = "join_failed", %error);

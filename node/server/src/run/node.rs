@@ -28,7 +28,7 @@ use cybermesh_proto::Code;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::process::VERSION;
-use cybermesh_service::{SetupError, traces};
+use cybermesh_service::{Failure, traces};
 use cybermesh_state::StateError;
 use futures::{FutureExt as _, TryFutureExt as _};
 use prometheus::Registry;
@@ -62,7 +62,7 @@ pub enum ExitReason {
     /// The stores are ready to be opened, and the caller must start the node again in a new process image.
     Restart,
     /// The node cannot join the chain.
-    JoinFailed(SetupError),
+    JoinFailed(Failure),
 }
 
 /// A running node.
@@ -73,7 +73,7 @@ pub struct RunningNode {
     tasks: JoinSet<Result<(), String>>,
     api: ApiRuntime,
     /// The task after which the node restarts. The task fetches a snapshot, or waits for disk space.
-    join: JoinSet<Result<(), SetupError>>,
+    join: JoinSet<Result<(), Failure>>,
     /// Whether a snapshot may delete the past events.
     events_expire: bool,
     rebuild: watch::Sender<Option<Rebuild>>,
@@ -87,7 +87,7 @@ pub async fn start(
     folder: &Path,
     flags: &[(String, String)],
     skip_replay: bool,
-) -> Result<RunningNode, SetupError> {
+) -> Result<RunningNode, Failure> {
     let home = Home::open(folder, flags)?;
     cybermesh_service::logs::start(&home.config.log.level, home.config.log.format)?;
     let recorder = Recorder::default();
@@ -106,7 +106,7 @@ pub async fn start(
     let stores = or_wait(&home, home.open_checked(&data, skip_replay))?;
     let log = home.audit()?;
     let (network, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
-        .map_err(|error| SetupError::new(Code::ConfigField, "the network cannot start", error.to_string()))?;
+        .map_err(|error| Failure::setup(Code::ConfigField, "the network cannot start", error.to_string()))?;
     let engine = stores.and_then(|stores| start_engine(&home, stores, &network, &registry));
     let engine = or_wait(&home, engine)?;
     let (status, rebuild) = match &engine {
@@ -159,12 +159,8 @@ fn node_name(home: &Home) -> NodeName {
 }
 
 /// Binds the addresses of gRPC and HTTP.
-async fn bind_apis(
-    home: &Home,
-    recorder: &Recorder,
-    registry: &Registry,
-) -> Result<[Listener; 2], SetupError> {
-    let refused = |what: &'static str| move |refusal| SetupError { what: what.into(), refusal };
+async fn bind_apis(home: &Home, recorder: &Recorder, registry: &Registry) -> Result<[Listener; 2], Failure> {
+    let refused = |what: &'static str| move |refusal| Failure::caused(what, refusal);
     let access = AccessSettings { node: node_name(home), ..home.config.access.settings(&home.folder) };
     let shared = cybermesh_node_api::Shared::new(access, recorder.clone());
     let shared =
@@ -187,7 +183,7 @@ async fn bind_apis(
 
 /// Fails the start unless the node can wait for disk space or for a snapshot. A full-history node takes no
 /// snapshot, and no snapshot deletes events that the node keeps forever.
-fn or_wait<T>(home: &Home, result: Result<T, Unusable>) -> Result<Result<T, Unusable>, SetupError> {
+fn or_wait<T>(home: &Home, result: Result<T, Unusable>) -> Result<Result<T, Unusable>, Failure> {
     let Err(unusable) = result else { return Ok(result) };
     let can_wait = match unusable.remedy {
         None => unusable.lacks_space(),
@@ -228,7 +224,7 @@ fn start_engine(
             EngineError::Restore(error) if !error.is_environmental() => Some(Rebuild::DamagedState),
             _ => None,
         },
-        error: SetupError::new(Code::ConfigHome, "the node cannot start", error.to_string()),
+        error: Failure::setup(Code::ConfigHome, "the node cannot start", error.to_string()),
     })
 }
 
@@ -245,8 +241,8 @@ fn status_without_engine(unusable: &Unusable) -> watch::Receiver<Status> {
     watch::channel(status).1
 }
 
-fn unregistered(error: &prometheus::Error) -> SetupError {
-    SetupError::new(Code::ConfigHome, "cannot register the metrics", error.to_string())
+fn unregistered(error: &prometheus::Error) -> Failure {
+    Failure::setup(Code::ConfigHome, "cannot register the metrics", error.to_string())
 }
 
 /// Requests a snapshot if the API has read a damaged row, and returns the text of the error.
@@ -277,7 +273,7 @@ impl RunningNode {
         recorder: &Recorder,
         registry: &Registry,
         monitor: &Monitor,
-    ) -> Result<(), SetupError> {
+    ) -> Result<(), Failure> {
         let Some(engine) = &self.engine else { return Ok(()) };
         let reporting = telemetry::start(engine, registry, self.stop.subscribe());
         self.tasks.spawn(reporting.map_err(|error| unregistered(&error))?);
@@ -308,7 +304,7 @@ impl RunningNode {
     }
 
     /// Starts the task that ends when the disk has space for the write buffers, which opening the stores flushes.
-    fn wait_for_space(&mut self, home: &Home, registry: &Registry) -> Result<(), SetupError> {
+    fn wait_for_space(&mut self, home: &Home, registry: &Registry) -> Result<(), Failure> {
         report_full_disk(registry).map_err(|error| unregistered(&error))?;
         let probe = home.disk_probe();
         let needed = 2 * (home.config.storage.buffer_mib.get() << 20);
@@ -331,7 +327,7 @@ impl RunningNode {
         inbox: Arc<Inbox>,
         progress: watch::Sender<Option<String>>,
         registry: &Registry,
-    ) -> Result<(), SetupError> {
+    ) -> Result<(), Failure> {
         let joiner = Joiner {
             genesis: Arc::clone(&home.genesis),
             data: Arc::clone(&self.data),
@@ -449,7 +445,7 @@ fn raise_open_file_limit() {
     }
 }
 
-fn capture(home: &Home) -> Result<Option<Capture>, SetupError> {
+fn capture(home: &Home) -> Result<Option<Capture>, Failure> {
     let path = home.config.log.capture.as_ref().map(|file| home.folder.join(file));
-    path.map(|path| Capture::open(&path).map_err(|error| SetupError::file(&path, &error))).transpose()
+    path.map(|path| Capture::open(&path).map_err(|error| Failure::home_file(&path, &error))).transpose()
 }

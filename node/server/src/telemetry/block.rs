@@ -70,7 +70,8 @@ impl<'a> CertifiedBlock<'a> {
 
 /// The executor writes the record of a rule directly before the records of the event that made it.
 fn new_rules<'a>(block: &TimedBlock, events: &[TimedEvent<'a>]) -> Vec<NewRule<'a>> {
-    let (mut rules, mut waiting) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut waiting = Vec::new();
     for record in &block.outbound {
         match &record.body {
             OutboundBody::Inline(leaf) if record.topic == Topic::Policy as u16 => {

@@ -115,7 +115,8 @@ impl Metrics {
     }
 
     fn on_rule(&mut self, NewRule { row, cause }: &NewRule<'_>, certified_ms: u64) {
-        let (scope, created_ms) = (row.scope.as_str(), cause.event().created_at_ms);
+        let scope = row.scope.as_str();
+        let created_ms = cause.event().created_at_ms;
         let tenant = self.labels.get(tenant_of(scope));
         self.rules.with_label_values(&[tenant, row.action.name(), row.origin.name()]).inc();
         self.rule_delay.observe(seconds_between(created_ms, certified_ms));

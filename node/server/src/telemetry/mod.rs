@@ -42,8 +42,10 @@ pub(crate) fn start(
     let state = engine.handle().state.clone();
     let mut metrics = Metrics::new(registry, TenantLabels::of(&state.current()))?;
     let mut traces = Traces::new(registry)?;
-    let (blocks, mut certified) = (engine.timed_blocks(), engine.handle().certified.clone());
-    let (queue, mut interrupted) = (blocks.clone(), stopped.clone());
+    let blocks = engine.timed_blocks();
+    let mut certified = engine.handle().certified.clone();
+    let queue = blocks.clone();
+    let mut interrupted = stopped.clone();
     let report = move || {
         let mut agents = AgentHeights::default();
         let mut tenants = None;

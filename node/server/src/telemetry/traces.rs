@@ -57,14 +57,16 @@ impl Traces {
             scopes.entry(rule.cause.id()).or_default().push(rule.row.scope.clone());
         }
         for event in recorded_events(block) {
-            let (id, fields) = (event.signed.id(), event.signed.event());
+            let id = event.signed.id();
+            let fields = event.signed.event();
             let traceparent = fields.trace.as_ref().map_or("", |ids| ids.traceparent.as_str());
             let trace =
                 self.sampler.sample((block.height, block.proposed_us), id, &fields.tenant, traceparent);
             let (Some(trace), Some(admitted)) = (trace, event.admitted) else { continue };
             write_event(&trace, block, event, admitted.get());
             if let Some(scopes) = scopes.remove(&id) {
-                let (height, certified_us) = (block.height, block.certified_us);
+                let height = block.height;
+                let certified_us = block.certified_us;
                 self.waiting.push_back(TracedRules { trace, height, certified_us, scopes, agents: 0 });
             }
         }
@@ -77,7 +79,8 @@ impl Traces {
         let oldest_us = block.certified_us.saturating_sub(WAIT_US_MAX);
         self.waiting.drain(..self.waiting.partition_point(|rules| rules.certified_us < oldest_us));
         for acknowledgement in &block.acknowledgements {
-            let (agent, heights) = (acknowledgement.agent.as_str(), &acknowledgement.heights);
+            let agent = acknowledgement.agent.as_str();
+            let heights = &acknowledgement.heights;
             let first = self.waiting.partition_point(|rules| rules.height < *heights.start());
             for rules in self.waiting.range_mut(first..).take_while(|rules| rules.height <= *heights.end()) {
                 if rules.agents < AGENTS_MAX && rules.scopes.iter().any(|scope| binds(scope.as_str(), agent))
@@ -103,7 +106,8 @@ fn recorded_events<'b, 'a>(block: &'b CertifiedBlock<'a>) -> impl Iterator<Item 
 }
 
 fn write_event(trace: &Trace, block: &CertifiedBlock<'_>, event: &TimedEvent<'_>, admitted_us: u64) {
-    let (fields, outcome) = (event.signed.event(), event.outcome);
+    let fields = event.signed.event();
+    let outcome = event.outcome;
     if !trace.has_root() {
         let created_us = fields.created_at_ms.saturating_mul(1000).min(admitted_us);
         traces::end(trace.span(Stage::Producer, "", created_us), admitted_us);

@@ -105,7 +105,9 @@ impl Queries {
         for node in &self.cluster.nodes {
             calls.push(async move { (node, self.status(node).await) });
         }
-        let (mut proven, mut failures, mut faults) = (Vec::new(), Vec::new(), 0);
+        let mut proven = Vec::new();
+        let mut failures = Vec::new();
+        let mut faults = 0;
         // The connection and the call each have a deadline, so this one passes only after it was lowered.
         let mut deadline = Instant::now() + CALL_TIMEOUT * 3;
         while let Ok(Some((node, status))) = timeout_at(deadline, calls.next()).await {

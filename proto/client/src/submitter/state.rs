@@ -73,7 +73,8 @@ impl StreamState {
 
     /// Refuses an event that the nodes would refuse again and again, which would block its source.
     pub(super) fn check_admission(&self, event: &UnsignedEvent) -> Result<(), Refusal> {
-        let (length, max) = (event.bytes.len(), self.event_bytes_max);
+        let length = event.bytes.len();
+        let max = self.event_bytes_max;
         if length > max {
             let note = format!(
                 "the event has {length} bytes; the limit of this chain is {max}, so set event_bytes = {max} in the gateway's file"
@@ -145,7 +146,7 @@ impl StateReader {
         }
 
         Ok(StreamState {
-            decided_at_ms: rows.decision.time_us.get() / 1000,
+            decided_at_ms: rows.decision.time_us.ms(),
             stream: rows.get(&of_stream)?.unwrap_or_default(),
             deny_clauses: Arc::new(DenyClauses::new(&policies, key.subject.as_str(), &terms)),
             terms,

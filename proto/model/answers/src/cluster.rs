@@ -91,7 +91,7 @@ impl From<&Decision> for pb::Decision {
     fn from(decision: &Decision) -> Self {
         Self {
             height: decision.height.get(),
-            time: at(decision.time_us.get() / 1000),
+            time: at(decision.time_us.ms()),
             hash: decision.hash().to_string(),
             state_root: decision.state_root.to_string(),
             items: decision.tx.size.get(),

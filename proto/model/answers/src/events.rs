@@ -155,7 +155,7 @@ impl State<'_> {
         decision: &Decision,
         set: Option<&ValidatorSet>,
     ) -> Result<pb::Item, Error> {
-        let item = pb::Item::new(leaf, decision.height.get(), decision.time_us.get() / 1000);
+        let item = pb::Item::new(leaf, decision.height.get(), decision.time_us.ms());
         let producer_name = leaf.item.event().map_or(Ok(None), |event| self.owner(event.producer()))?;
         Ok(pb::Item { producer_name, author: name_in(set, leaf.author), ..item })
     }
@@ -167,7 +167,7 @@ impl State<'_> {
         decision: &Decision,
         records: &[Vec<u8>],
     ) -> Result<pb::Item, Error> {
-        let time_ms = decision.time_us.get() / 1000;
+        let time_ms = decision.time_us.ms();
         let set = self.validators(decision.epoch)?;
         let mut item = self.item(leaf, decision, set.as_ref())?;
         item.details = leaf.item.event().map(|signed| pb::EventDetails::new(&signed, time_ms));

@@ -117,7 +117,9 @@ pub fn data(content_type: &str, payload: &[u8]) -> Option<Value> {
 
 /// Measures JSON by the brackets and commas outside its strings, without building a tree.
 fn is_within_limits(text: &[u8]) -> bool {
-    let (mut depth, mut values, mut in_string) = (0_usize, 0_usize, false);
+    let mut depth = 0_usize;
+    let mut values = 0_usize;
+    let mut in_string = false;
     let mut bytes = text.iter();
     while let Some(byte) = bytes.next() {
         match (in_string, *byte) {
@@ -196,8 +198,10 @@ fn evidence(record: &control::EvidenceRecord) -> pb::Evidence {
 
 fn audit_leaf(index: u64, leaf: &AuditLeaf) -> pb::AuditEntry {
     let AuditFields { kind, method, object, reason, principal, tenant } = AuditFields::of(&leaf.entry);
-    let (hash, previous) = (leaf.hash().to_string(), leaf.previous.to_string());
-    let (principal, tenant) = (optional(&principal), optional(&tenant));
+    let hash = leaf.hash().to_string();
+    let previous = leaf.previous.to_string();
+    let principal = optional(&principal);
+    let tenant = optional(&tenant);
     pb::AuditEntry { index, hash, previous, kind, method, object, reason, principal, tenant }
 }
 

@@ -119,7 +119,7 @@ pub struct State<'a> {
 impl<'a> State<'a> {
     /// Begins to read the state after a decision.
     pub fn new(source: &'a mut dyn Source, genesis: &'a Genesis, decision: &'a Decision) -> Self {
-        let now_ms = decision.time_us.get() / 1000;
+        let now_ms = decision.time_us.ms();
         let covered = pb::AsOf { height: decision.height.get(), time: at(now_ms), ..Default::default() };
         Self {
             source,

@@ -192,7 +192,8 @@ fn winners<'a>(rules: &[&'a RuleRow], tenant: Option<&str>, now_ms: u64) -> Winn
     let binding =
         |path| Vec::from_iter(prefixes(path).filter_map(|scope| by_scope.get(scope)).flatten().copied());
 
-    let (mut parts, mut candidates) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut candidates = Vec::new();
     for scope in by_scope.keys().copied().filter(|scope| *scope != whole && binds(whole, scope)) {
         let parent = scope.rsplit_once('/').map_or(ALL_TENANTS, |(parent, _)| parent);
         let [own, around] = [scope, parent].map(|path| winner(&binding(path), Some(path), now_ms));

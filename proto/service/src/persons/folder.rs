@@ -84,7 +84,8 @@ impl Folder {
 
     /// Creates and syncs a file. It belongs to the folder's owner, so that a command of root cannot block the gateway.
     fn write(&self, key: &str, bytes: &[u8]) -> io::Result<()> {
-        let (file, folder) = (open_private(&self.0.join(key))?, fs::metadata(&self.0)?);
+        let file = open_private(&self.0.join(key))?;
+        let folder = fs::metadata(&self.0)?;
         if file.metadata()?.uid() == 0 {
             std::os::unix::fs::fchown(&file, Some(folder.uid()), None)?;
         }
@@ -106,7 +107,8 @@ impl Folder {
     /// Returns a whole entry that has not expired, with its expiry.
     fn live(&self, key: &str) -> io::Result<Option<(Entry, u64)>> {
         let Some(entry) = self.entry(key)? else { return Ok(None) };
-        let (encoded, mut expiry_ms) = (entry.encode(), 0);
+        let encoded = entry.encode();
+        let mut expiry_ms = 0;
         // A copy of the folder may have two files in place of the links. A renewal writes the name's file.
         for key in entry.keys() {
             match self.read(&key)?.split_first_chunk() {
@@ -163,7 +165,8 @@ impl Backend for Folder {
     }
 
     fn erase(&self, tenant: &str, name: Option<&str>) -> Outcome<Vec<String>> {
-        let (lock, prefix) = (self.lock()?, key('e', tenant, ""));
+        let lock = self.lock()?;
+        let prefix = key('e', tenant, "");
         if let Some(name) = name
             && let Some(entry) = self.entry(&key('n', tenant, name))?
         {

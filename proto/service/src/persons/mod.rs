@@ -65,8 +65,12 @@ pub struct PersonSettings {
 
 impl Default for PersonSettings {
     fn default() -> Self {
-        let (store, keep) = ("persons".to_owned(), Duration::from_secs(30 * 86_400));
-        let (ca, certificate, key, password_file) = (None, None, None, None);
+        let store = "persons".to_owned();
+        let keep = Duration::from_secs(30 * 86_400);
+        let ca = None;
+        let certificate = None;
+        let key = None;
+        let password_file = None;
         Self { store, keep, persons_max: 100_000, managed: false, ca, certificate, key, password_file }
     }
 }
@@ -99,7 +103,8 @@ impl PersonStore {
     /// Opens the store for a gateway, which creates and sweeps a folder, or marks Redis. Relative paths start at `folder`.
     pub fn open(settings: &PersonSettings, folder: &Path) -> Result<Self, Failure> {
         let mut store = Self::existing(settings, folder)?;
-        let (local, backend) = (store.path.clone().map(Folder), Arc::clone(&store.backend));
+        let local = store.path.clone().map(Folder);
+        let backend = Arc::clone(&store.backend);
         store.checked(local.as_ref().map_or(Ok(()), Folder::create))?;
         let (sender, stop) = sync_channel(0);
         let period = if local.is_some() { store.keep.min(SWEEP_PERIOD) } else { MARK_PERIOD };
@@ -196,8 +201,8 @@ fn redis(settings: &PersonSettings, folder: &Path) -> Result<Arc<dyn Backend>, S
     let [ca, certificate, key, password_file] =
         [&settings.ca, &settings.certificate, &settings.key, &settings.password_file]
             .map(|path| path.as_ref().map(|path| folder.join(path)));
-    let (url, access) =
-        (settings.store.clone(), crate::credentials::Access { ca, certificate, key, password_file });
+    let url = settings.store.clone();
+    let access = crate::credentials::Access { ca, certificate, key, password_file };
     crate::redis::client(&url, &access)?;
     Ok(Arc::new(shared::Shared { url, access, is_managed: settings.managed, connection: None.into() }))
 }

@@ -29,7 +29,7 @@ pub use self::otlp::Span;
 pub use self::sampler::{Sampler, parse_traceparent};
 use self::settings::{Sampling, Settings};
 pub use self::span::{Stage, Trace};
-use crate::SetupError;
+use crate::Failure;
 
 /// The name of the W3C header, for HTTP and for Kafka.
 pub const TRACEPARENT: &str = "traceparent";
@@ -45,12 +45,13 @@ struct Tracer {
 }
 
 /// Starts tracing if the `OTEL_*` variables name a collector. They also override the attributes in `resource`.
-pub fn start(resource: &[(&str, &str)], registry: &Registry) -> Result<(), SetupError> {
-    let failed = |note: String| SetupError::new(Code::ConfigField, "tracing cannot start", note);
+pub fn start(resource: &[(&str, &str)], registry: &Registry) -> Result<(), Failure> {
+    let failed = |note: String| Failure::setup(Code::ConfigField, "tracing cannot start", note);
     let Some(settings) = Settings::read(resource, |name| std::env::var(name).ok()).map_err(failed)? else {
         return Ok(());
     };
-    let (sampling, collector) = (settings.sampling, settings.url.host().unwrap_or_default().to_owned());
+    let sampling = settings.sampling;
+    let collector = settings.url.host().unwrap_or_default().to_owned();
     let exporter = Exporter::new(settings, registry).map_err(failed)?;
     let tracer = TRACER.get_or_init(|| Tracer { exporter, sampling, gateway: Sampler::new(sampling).into() });
     let thread = std::thread::Builder::new().name("traces".into());

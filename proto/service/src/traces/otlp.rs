@@ -106,6 +106,7 @@ struct ScopeSpans {
 
 /// Encodes the body of a request. `attributes` describe the process.
 pub(super) fn request(attributes: Vec<KeyValue>, spans: Vec<Span>) -> Vec<u8> {
-    let (resource, scope_spans) = (Resource { attributes }, ScopeSpans { spans });
+    let resource = Resource { attributes };
+    let scope_spans = ScopeSpans { spans };
     Request { resource_spans: ResourceSpans { resource, scope_spans } }.encode_to_vec()
 }

@@ -79,7 +79,8 @@ impl Sampler {
         leaves: impl Iterator<Item = &'a Leaf>,
     ) -> Vec<Option<Trace>> {
         let block = (decision.height, decision.time_us.get());
-        let (mut traces, mut events_of_records) = (BTreeMap::new(), Vec::new());
+        let mut traces = BTreeMap::new();
+        let mut events_of_records = Vec::new();
         for leaf in leaves {
             let mut events = Vec::new();
             if leaf.topic == "control.policy.v1" {

@@ -28,7 +28,11 @@ impl Stage {
     /// Returns the name, OTLP's `SpanKind` and the parent. A node cannot tell whether an event has passed a gateway, so
     /// both continue the producer's span.
     const fn properties(self) -> (&'static str, i32, Option<Self>) {
-        let (internal, server, client, producer, consumer) = (1, 2, 3, 4, 5);
+        let internal = 1;
+        let server = 2;
+        let client = 3;
+        let producer = 4;
+        let consumer = 5;
         match self {
             Self::Producer => ("producer", producer, None),
             Self::Gateway => ("gateway", server, Some(Self::Producer)),
@@ -84,7 +88,8 @@ impl Trace {
             (Stage::Producer, None) => 0,
             _ => self.height.get(),
         };
-        let (event, name) = (self.event.0.as_bytes(), stage.properties().0.as_bytes());
+        let event = self.event.0.as_bytes();
+        let name = stage.properties().0.as_bytes();
         sha256(&[event, &height.to_be_bytes(), name, instance.as_bytes()]).as_bytes()[..8].to_vec()
     }
 }

@@ -35,7 +35,7 @@ pub(super) use segment::scrub;
 
 /// Writes the segments of a block.
 pub(super) fn put(batch: &mut Batch<'_>, applied: &Applied) {
-    let mut block = segment::BlockRows::new(applied.decision.height, applied.decision.time_us.get() / 1000);
+    let mut block = segment::BlockRows::new(applied.decision.height, applied.decision.time_us.ms());
     events::add_rows(&mut block, &applied.items);
     rules::add_rows(&mut block, &applied.changed_rules);
     block.put(batch);

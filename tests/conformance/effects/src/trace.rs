@@ -268,7 +268,7 @@ fn after(fixture: &TestChain, applied: &Applied) -> Value {
         "streams": streams, "audit": audit,
         "roles": roles, "principals": principals, "rights_revision": rights.changes, "left_out": left_out,
         "evicted": applied.evicted, "transitions": leaves.iter().filter_map(transition).collect::<Vec<_>>(),
-        "due_ms": applied.due.map(|due| due.get() / 1000), "rule_changes": rule_changes, "denials": denials(applied),
+        "due_ms": applied.due.map(|due| due.ms()), "rule_changes": rule_changes, "denials": denials(applied),
     })
 }
 

@@ -24,7 +24,7 @@ fn idle(tenants: &mut Tenants, ms: u64) -> Vec<Applied> {
     let end = tenants.now + ms;
     let mut blocks = vec![tenants.decide(Vec::new())];
     while tenants.now < end {
-        tenants.now = blocks.last().unwrap().due.map_or(end, |due| end.min(due.get() / 1000));
+        tenants.now = blocks.last().unwrap().due.map_or(end, |due| end.min(due.ms()));
         blocks.push(tenants.decide(Vec::new()));
         assert!(blocks.len() < 1000, "the chain asks for blocks without end");
     }
@@ -114,7 +114,7 @@ fn stopped_agent_leaves_exactly_two_audit_entries_and_two_records() {
     for block in blocks.iter().filter(|block| !block.outbound.is_empty() || !block.audit_leaves.is_empty()) {
         // One record is the audit entry itself.
         assert_eq!((block.audit_leaves.len(), block.outbound.len()), (1, 2));
-        found.push((block.decision.time_us.get() / 1000 - start, changes(block).concat()));
+        found.push((block.decision.time_us.ms() - start, changes(block).concat()));
     }
     assert_eq!(found, [(2 * QUIET, STALE.to_owned()), (6 * QUIET, UNREACHABLE.to_owned())]);
     assert_eq!(blocks.last().unwrap().due, None, "an unreachable agent needs no further block");

@@ -294,7 +294,7 @@ impl Node {
     pub(crate) fn admit(&mut self, env: &mut Env, item: Item) {
         let Some(item) = self.check_item(env, item) else { return };
         if !self.has_final_outcome(env, item.item()) {
-            let (state, now_ms) = (Rc::clone(self.applied_state(env)), self.clock(env.now).get() / 1000);
+            let (state, now_ms) = (Rc::clone(self.applied_state(env)), self.clock(env.now).ms());
             let mut items = vec![item];
             state.read(|view| self.mempool().machine.limit(view, now_ms, &mut items));
             self.feed_mempool(env, Input::Submit(items));

@@ -121,7 +121,9 @@ impl Iterator for Records {
 
 /// Returns the number of bytes before the first comma outside strings and brackets. Nothing is validated.
 fn element_length(text: &[u8]) -> usize {
-    let (mut depth, mut in_string, mut is_escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut is_escaped = false;
     for (at, byte) in text.iter().enumerate() {
         match byte {
             _ if is_escaped => is_escaped = false,

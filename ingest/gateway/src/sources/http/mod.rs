@@ -159,7 +159,8 @@ async fn answer(
     head: Parts,
     body: Body,
 ) -> Result<Response, Rejection> {
-    let (from, uri) = (head.extensions.get::<SocketAddr>().map(SocketAddr::to_string), head.uri.clone());
+    let from = head.extensions.get::<SocketAddr>().map(SocketAddr::to_string);
+    let uri = head.uri.clone();
     let (status, body) = sources.respond(head, body).await.inspect_err(|rejection| {
         if rejection.status == StatusCode::UNAUTHORIZED {
             tracing::warn!(event = "gateway_denied", from, path = uri.path());
@@ -225,7 +226,8 @@ impl Endpoint {
         }
         let report = report_rx.borrow().clone();
         if let Some(first) = report.refusals.first() {
-            let (path, refused) = (uri.path(), report.refused);
+            let path = uri.path();
+            let refused = report.refused;
             tracing::warn!(event = "gateway_records_refused", path, refused, first = first.detail.as_str());
         }
         Ok(report)

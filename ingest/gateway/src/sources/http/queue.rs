@@ -166,7 +166,8 @@ impl Backlog {
         state: &StreamState,
         keys: &BatchKeys,
     ) -> (Vec<UnsignedEvent>, Vec<Mapped>) {
-        let (mut events, mut batch) = (Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut batch = Vec::new();
         for mapped in self.mapped.drain(..self.mapped.len().min(room)) {
             match keys.number(mapped.fields.clone(), (kid, self.source.stream, next_seq), |event| {
                 state.check(event)
@@ -261,7 +262,9 @@ fn report_fates(
     for ((mapped, event), fate) in batch.into_iter().zip(events).zip(fates) {
         match fate {
             Fate::Decided { outcome, height } => {
-                let (record, id, outcome) = (mapped.record, event.id.to_string(), outcome.to_string());
+                let record = mapped.record;
+                let id = event.id.to_string();
+                let outcome = outcome.to_string();
                 mapped
                     .report
                     .send_modify(|report| report.add_decided(Decided { record, id, outcome, height }));

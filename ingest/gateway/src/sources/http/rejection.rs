@@ -39,7 +39,9 @@ impl Rejection {
 
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
-        let (status, remedy, note) = (self.status, self.remedy(), self.refusal.note.to_string());
+        let status = self.status;
+        let remedy = self.remedy();
+        let note = self.refusal.note.to_string();
         let mut body = Problem::from(self.refusal).document();
         if let Some(members) = body.as_object_mut() {
             members.insert("status".into(), status.as_u16().into());

@@ -275,7 +275,8 @@ fn open_file(path: &Path, place: Place) -> io::Result<Option<(u64, (Facts, File)
 
 fn facts_of(file: &File, name: String, place: Place) -> io::Result<Facts> {
     let metadata = file.metadata()?;
-    let (born_ns, modified_ns) = (ns(metadata.created()), ns(metadata.modified()));
+    let born_ns = ns(metadata.created());
+    let modified_ns = ns(metadata.modified());
     Ok(Facts {
         name,
         place,

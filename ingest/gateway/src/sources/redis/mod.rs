@@ -306,7 +306,8 @@ impl RedisSource {
         }
         if !self.has_resumed {
             self.has_resumed = true;
-            let (source, stream) = (self.stream.as_str(), self.event_stream);
+            let source = self.stream.as_str();
+            let stream = self.event_stream;
             let seq = cursor.checkpoint.next_seq;
             tracing::info!(event = "gateway_resume", source, entry = %cursor.after, stream, seq);
         }

@@ -89,7 +89,8 @@ pub(super) fn sets(old: &BTreeSet<Length>, new: &BTreeSet<Length>) -> String {
         }
     }
     for length in new {
-        let (block, wait) = (length.set("block"), length.set("wait"));
+        let block = length.set("block");
+        let wait = length.set("wait");
         for (field, counter) in [("saddr", "source"), ("daddr", "destination")] {
             let key = format!("{} {field} & {}", if length.is_ipv6 { "ip6" } else { "ip" }, length.mask());
             lines.push(format!(
@@ -115,7 +116,8 @@ impl Edits {
     fn add(&mut self, net: Net, end_ms: u64, now_ms: u64) {
         let ms = end_ms.saturating_sub(now_ms).clamp(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX);
         // `nft` refuses a large number in a time, so the time has several units.
-        let (days, seconds) = (ms / DAY_MS, ms % DAY_MS / 1000);
+        let days = ms / DAY_MS;
+        let seconds = ms % DAY_MS / 1000;
         self.added += &format!("  {} timeout {days}d{seconds}s{}ms,\n", address(net.bits), ms % 1000);
     }
 }

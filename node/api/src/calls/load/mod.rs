@@ -412,7 +412,7 @@ impl CertifiedView {
             }
         };
         let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
-        Ok((kept_since.get() / 1000).saturating_add(parameters.ahead_ms))
+        Ok((kept_since.ms()).saturating_add(parameters.ahead_ms))
     }
 
     /// Returns the final outcomes of the given items, grouped by height. The outcomes need not be certified

@@ -64,7 +64,8 @@ impl Condition {
                 Some((free < now.value(DISK_RESERVE)?, free / MIB))
             }
             Self::AboveSizeLimit => {
-                let (bytes, limit) = (now.value(STORED)?, now.value(STORED_MAX)?);
+                let bytes = now.value(STORED)?;
+                let limit = now.value(STORED_MAX)?;
                 Some((limit > 0.0 && bytes > limit, bytes / MIB))
             }
             Self::EventsHalved => {
